@@ -74,6 +74,30 @@ fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
 }
 
 #[test]
+fn a_successor_that_is_stopped_gives_the_mount_back() {
+    if !can_hand_over() {
+        return;
+    }
+    let mut m = Builder::new().prepare();
+    let mut old = start(&m, "old", &["--size=100M"], "serving");
+    assert!(wait_until(PATIENCE, || m.is_mounted()));
+    let mut engine = m.peer();
+    engine.run("os.mkdir(M + '/d'); os.chdir(M + '/d'); write('k', b'kept')");
+    for moment in ["is taken over from", "the mount is served again"] {
+        let mut new = start(&m, "new", &["--size=200M", "--max-wait=0s"], moment);
+        kill_process(Pid::from_child(&new), Signal::TERM).unwrap();
+        new.wait().unwrap();
+        engine.run("assert read('k') == b'kept'");
+        m.find_again();
+        assert_eq!(m.status_number("quota_bytes"), 100 << 20);
+        assert_eq!(m.main_pid(), Pid::from_child(&old));
+    }
+    kill_process(Pid::from_child(&old), Signal::TERM).unwrap();
+    assert!(old.wait().unwrap().success());
+    assert!(!m.is_mounted());
+}
+
+#[test]
 fn a_view_is_taken_over_only_for_its_own_tenant() {
     if !can_hand_over() {
         return;

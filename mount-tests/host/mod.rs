@@ -1,6 +1,8 @@
 //! What surrounds the daemon on a host: the unit, containers, umount(8) and `fencefs doctor`.
 
 mod doctor;
+#[cfg(feature = "failpoints")]
+mod max_wait;
 mod no_drive;
 mod umount;
 mod unit;

@@ -1,4 +1,4 @@
-//! `--serve-without-drive`: a mount whose drive is missing or dead, and the drive's return.
+//! `--serve-without-drive`: a mount whose drive cannot serve, and the drive's return.
 
 use super::on_a_host;
 
@@ -9,6 +9,10 @@ start() { $F mount $S $R --preset engines --no-keep-awake --require-drive $W/dis
 daemon() { pgrep -f -- "$S $R .*--handed"; }
 put() { head -c 1M /dev/zero > $V/$1; }
 is_back() { timeout 60 sh -c "until $F status $R; do sleep 0.1; done" > /dev/null; }
+bare() { $F mount $S $R --preset engines --no-keep-awake --require-drive $W/disk --serve-without-drive --log-file $W/log "$@"; }
+is_away() { timeout 60 sh -c "until $F status $R | grep -q 'missing for.*$1'; do sleep 0.1; done"; }
+free_drive() { timeout 60 sh -c 'until umount disk; do sleep 0.1; done'; }
+new_drive() { rm img; truncate -s $1 img; mkfs.ext4 -q -m 0 -b 4096 img; mount -o loop img disk; }
 "#;
 
 #[track_caller]
@@ -43,18 +47,70 @@ fn a_dead_drive_is_released_so_that_a_new_one_can_take_its_place() {
     without_drive(
         r#"start --require-drive disk; container $R/team; V=/proc/$!/root/$W/volume; put block
            fails 1 'no drive is mounted' start --reload --require-drive $S
-           mount -o remount,abort disk; fails 1 'has failed' $F mount $S $R --reload --require-drive $W/disk --serve-without-drive
-           start --reload; fails 4 'missing for' $F status $R; [ ! -e $V/block ]
-           umount disk; mkfs.ext4 -qF img; mount -o loop img disk; is_back; put block
+           mount -o remount,abort disk; start --reload; fails 4 'missing for' $F status $R; [ ! -e $V/block ]
+           free_drive; new_drive 128M; is_back; put block
            stop $!; $F umount $R
            mount -o remount,abort disk; start; fails 4 'missing for' $F status $R; $F umount $R"#,
     );
 }
 
 #[test]
-fn a_store_that_does_not_open_ends_no_mount_but_stops_a_new_one() {
+fn volumes_survive_a_drive_that_dies_and_a_smaller_one_without_any_command() {
     without_drive(
-        r#"start; $F umount $R; rm $S/ledger.redb; fails 1 ledger start; umount disk
+        r#"bare --max-wait 1s; ls $R; install -d -m 750 -o 2000 -g 3000 $R/team; mkdir -p $R/team/model/rank; chmod 700 $M
+           $F quota $R --tenant team 80MiB --evict never
+           denies_4000=0x0200000001000700ffffffff02000000a00f000004000500ffffffff10000500ffffffff20000500ffffffff
+           for acl in access default; do setfattr -n system.posix_acl_$acl -v $denies_4000 $R/team/model; done
+           shown() {
+               stat -c '%u %g %a' $M $R/team $R/team/model $R/team/model/rank
+               for acl in access default; do getfattr --absolute-names -n system.posix_acl_$acl $R/team/model; done
+           }
+           shown > before; bare --max-wait 1s --reload
+           container $R/team/model; V=/proc/$!/root/$W/volume; put block
+           mount -o remount,abort disk; fails 1 'Read-only|Input/output' put block; is_away 'has failed'; shown | diff before -
+           echo settings > $V/config; free_drive; new_drive 64M; is_back
+           put rank/block; shown | diff before -; grep 'team gets no reserve' log
+           rm -rf $S/data $S/FENCEFS; is_away FENCEFS; [ -e $S/ledger.redb ]
+           rm -rf $S; bare --reload; put rank/block; stop $!; $F umount $R"#,
+    );
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_drive_that_hangs_is_given_up_until_it_answers_again() {
+    without_drive(
+        r#"FAILPOINTS=drive.hangs_soon=return bare; mkdir $R/team; container $R/team; engine=$!; V=/proc/$!/root/$W/volume; put block
+           trap 'fsfreeze -u disk || true; kill $(jobs -p) || true' EXIT
+           fsfreeze -f disk; is_away hangs; echo settings > $V/config; [ ! -e $V/block ]
+           fsfreeze -u disk; is_back; timeout 60 sh -c "until [ -e $V/block ]; do sleep 0.1; done"; stop $engine; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_signal_to_the_daemon_costs_no_volume_and_a_stopped_mount_holds_no_drive() {
+    without_drive(
+        r#"start; container $R/team; V=/proc/$!/root/$W/volume; put block; cat $V/block > /dev/null
+           end() { kill $1; tail -s 0.02 --pid $1 -f /dev/null; }; supervisor=$(ps -o ppid= $(daemon))
+           end $(daemon); $F status $R; put block; grep 'has volumes' log
+           end $supervisor; free_drive; mount -o loop img disk
+           start; exec 7< $R/team; supervisor=$(ps -o ppid= $(daemon)); end $(daemon)
+           timeout 60 tail -s 0.02 --pid $supervisor -f /dev/null; fails 32 'not a mountpoint' mountpoint $R"#,
+    );
+}
+
+#[test]
+fn a_deleted_store_is_reported() {
+    without_drive(
+        r#"$F mount $S $R; rm -rf $S/*
+           timeout 60 sh -c "while $F status $R; do sleep 0.2; done" > /dev/null; fails 4 'data was deleted' $F status $R
+           $F umount --lazy $R"#,
+    );
+}
+
+#[test]
+fn a_store_that_does_not_open_is_kept_and_stops_no_mount() {
+    without_drive(
+        r#"start; $F umount $R; rm $S/ledger.redb; start; is_away ledger; $F umount $R; [ -d $S/data/t/team ]; free_drive
            start; container $R/team; mount -o loop img disk
            timeout 60 sh -c "until grep -q 'disk_error.*ledger' $R/.fencefs/status; do sleep 0.1; done"
            mkdir /proc/$!/root/$W/volume/model

@@ -14,6 +14,10 @@ pub(crate) const JOURNAL: &str = "fencefs-known";
 pub(crate) const ANSWER: &str = "fencefs-answer";
 /// An empty file by which a supervisor says that it can start any number of daemons.
 pub(crate) const NO_LIMIT: &str = "fencefs-no-limit";
+/// The outline of the store that served last, as JSON. The supervisor makes the file, and its daemons write it.
+pub(crate) const OUTLINE: &str = "fencefs-outline";
+/// A file by which a supervisor says that it stops its daemon only after it has written a byte there.
+pub(crate) const STOPPING: &str = "fencefs-stopping";
 
 /// Makes a file with this content. Others can find it for as long as the result is held.
 pub(crate) fn keep(name: &str, content: &[u8]) -> Result<File> {

@@ -2,7 +2,8 @@
 //!
 //! Every supervisor keeps an empty file in memory, its [`Offer`]. A successor opens that through /proc, locks it, and asks the daemon
 //! to let go. The old supervisor finds the lock and starts no further daemon. If the successor's daemon comes up, the successor writes
-//! a byte to the file. If the lock is released without that byte, the old supervisor resumes.
+//! a byte to the file. If the lock is released without that byte, the old supervisor resumes. A successor that is stopped while the
+//! old supervisor still runs, as in a rollback, writes a second byte and releases the lock. The old one then takes the mount over in turn.
 //!
 //! A supervisor of version 0.1 has no offer. It is stopped while its daemon lets go, and then killed.
 
@@ -34,6 +35,21 @@ impl Offer {
         memory::is_locked(&self.0)
     }
 
+    /// Keeps successors away until [`Offer::renew`] or [`Offer::is_claimed`]. Returns `false` if one has come already.
+    pub(crate) fn withhold(&self) -> Result<bool> {
+        lock_exclusive(&self.0)
+    }
+
+    /// Ends [`Offer::withhold`].
+    pub(crate) fn renew(&self) -> Result<()> {
+        self.is_claimed().map(drop)
+    }
+
+    /// Whether the successor wants to give the mount back.
+    pub(crate) fn is_recalled(&self) -> Result<bool> {
+        Ok(os::stat(&self.0)?.size_bytes > 1)
+    }
+
     /// Whether a successor's daemon has served the mount.
     pub(crate) fn is_taken(&self) -> Result<bool> {
         Ok(os::stat(&self.0)?.size_bytes > 0)
@@ -44,8 +60,9 @@ impl Offer {
 #[derive(Debug)]
 pub(crate) struct Predecessor {
     lock: File,
-    /// The process of a version 0.1 supervisor.
-    without_offer: Option<OtherProcess>,
+    pub(crate) process: OtherProcess,
+    /// A supervisor of version 0.1 has none.
+    has_offer: bool,
 }
 
 impl Predecessor {
@@ -54,14 +71,14 @@ impl Predecessor {
         let offer = memory::find(supervisor, &offer_name(supervisor));
         let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
         let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
-        let without_offer = offer.is_none().then_some(process);
+        let has_offer = offer.is_some();
         // Without an offer, any file will do that rival successors would lock too.
         let lock = offer.or_else(|| memory::find(daemon, memory::ANSWER));
         let lock = lock.or_else(|| File::open(format!("/proc/{daemon}")).ok()).ok_or_else(ended)?;
         if !lock_exclusive(&lock)? {
             return Err(Error::new(Kind::Busy, "another process is taking it over"));
         }
-        let predecessor = Predecessor { lock, without_offer };
+        let predecessor = Predecessor { lock, process, has_offer };
         predecessor.signal(Signal::STOP).map(|()| predecessor)
     }
 
@@ -69,7 +86,7 @@ impl Predecessor {
     pub(crate) fn displace(self) -> Result<Option<Predecessor>> {
         // Any other signal would have it unmount.
         self.signal(Signal::KILL)?;
-        Ok(self.without_offer.is_none().then_some(self))
+        Ok(self.has_offer.then_some(self))
     }
 
     /// Tells it that the successor's daemon serves the mount.
@@ -77,8 +94,15 @@ impl Predecessor {
         self.lock.write_all_at(b"1", 0).map_err(|e| Error::os("cannot confirm the take-over", e))
     }
 
+    /// Asks it to take the mount back. A supervisor up to version 0.5 exits instead.
+    pub(crate) fn recall(&self) -> Result<()> {
+        let failed = |e| Error::os("cannot give the mount back", e);
+        self.lock.write_all_at(b"2", 1).map_err(failed)?;
+        rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock).map_err(|e| failed(e.into()))
+    }
+
     fn signal(&self, signal: Signal) -> Result<()> {
-        self.without_offer.as_ref().map_or(Ok(()), |process| process.signal(signal))
+        if self.has_offer { Ok(()) } else { self.process.signal(signal) }
     }
 }
 

@@ -3,6 +3,9 @@
 //! The daemon writes to its stdout, a pipe: `progress PHASE COUNT` any number of times, `answer BYTES` where it is supervised,
 //! then `ready` or `error: SENTENCE`. Before `ready` it has left the terminal, the session and every standard stream of its parent.
 //! More lines of progress follow while it hands the mount over or closes the store.
+//!
+//! A supervisor's pipe is a socket. With `--max-wait` the daemon says `opened` before its `answer`, and reads one line that describes the
+//! connection. It says `released` once it has let go of that. `outage: SENTENCE` asks the supervisor for a stand-in.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -57,6 +60,24 @@ impl Ready {
         drop(self.say(&format!("answer {}", STANDARD_NO_PAD.encode(answer))));
     }
 
+    /// Says that the store is open, and waits until no other daemon serves. Returns the description of the connection.
+    pub(crate) fn wait_for_turn(&self) -> Result<String> {
+        let failed = |e| Error::os("cannot ask the supervisor for the FUSE connection", e);
+        self.say("opened").map_err(failed)?;
+        let line = BufReader::new(&self.pipe).lines().next();
+        line.unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into())).map_err(failed)
+    }
+
+    /// Says that another daemon may serve the connection, while this one closes the store.
+    pub(crate) fn released(&self) {
+        drop(self.say("released"));
+    }
+
+    /// Says why the drive cannot serve. The supervisor then kills this daemon.
+    pub(crate) fn outage(&self, cause: &str) {
+        drop(self.say(&format!("outage: {cause}")));
+    }
+
     /// Leaves the terminal and says that the mount is live; an error if nobody is there to hear it.
     pub(crate) fn live(&self, log_file: Option<&File>) -> Result<()> {
         let failed = |e: rustix::io::Errno| Error::os("cannot detach from the terminal", e);
@@ -91,7 +112,10 @@ fn end_with_parent(signal: Option<Signal>) -> Result<()> {
 pub(crate) enum Line {
     Progress { phase: String, count: u64 },
     Answer(Vec<u8>),
+    Opened,
     Ready,
+    Released,
+    Outage(String),
     Failed(String),
 }
 
@@ -101,6 +125,9 @@ impl Line {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
             "ready" => Some(Line::Ready),
+            "opened" => Some(Line::Opened),
+            "released" => Some(Line::Released),
+            "outage:" => Some(Line::Outage(rest.to_owned())),
             "error:" => Some(Line::Failed(rest.to_owned())),
             "answer" => STANDARD_NO_PAD.decode(rest).ok().map(Line::Answer),
             "progress" => {
@@ -124,7 +151,7 @@ pub(crate) fn outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Optio
             Line::Ready => return Some(Ok(())),
             Line::Failed(sentence) => return Some(Err(Error::new(Kind::Invalid, sentence))),
             Line::Progress { phase, count } => tell(&phase, count),
-            Line::Answer(_) => {}
+            Line::Answer(_) | Line::Opened | Line::Released | Line::Outage(_) => {}
         }
     }
     None

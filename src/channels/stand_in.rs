@@ -1,4 +1,4 @@
-//! The directory of a mount's stand-in store (`--serve-without-drive`).
+//! The directory of a mount's stand-in store (`--serve-without-drive` and `--max-wait`).
 //!
 //! It lies in a tmpfs that is mounted nowhere, and so lasts for as long as a process has it open. The daemon makes it. Its
 //! supervisor keeps it open too, so that the next daemon finds the tenants and directories that were made in it.
@@ -15,7 +15,7 @@ use crate::os::other_process;
 /// Other processes recognise the descriptor by this path, which is the directory's in its tmpfs.
 const PATH: &str = "/fencefs-stand-in";
 /// The options of the tmpfs. It takes memory only for what it holds.
-const LIMITS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "32768")];
+const LIMITS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// An open directory of a stand-in.

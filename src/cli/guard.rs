@@ -15,6 +15,9 @@ pub(super) struct GuardArgs {
     /// Who starts another daemon, which takes the mount over: abort only if neither can
     #[arg(long, value_name = "PID")]
     supervisor: Option<u32>,
+    /// The supervisor does not wait for a daemon that is stuck on its drive
+    #[arg(long)]
+    may_stay: bool,
     /// Log to syslog
     #[arg(long)]
     syslog: bool,
@@ -23,7 +26,7 @@ pub(super) struct GuardArgs {
 }
 
 pub(super) fn run(args: &GuardArgs) -> Result<()> {
-    if crate::supervision::guard::run(args.daemon, args.supervisor)? {
+    if crate::supervision::guard::run(args.daemon, args.supervisor, args.may_stay)? {
         if args.syslog {
             logging::copy_to_syslog(&args.mountpoint)?;
         }

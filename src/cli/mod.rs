@@ -91,6 +91,8 @@ enum Command {
     #[command(hide = true)]
     Guard(guard::GuardArgs),
     #[command(hide = true)]
+    CheckDrive(mount::drive_check::Drive),
+    #[command(hide = true)]
     Relay(relay::RelayArgs),
     #[command(hide = true)]
     BenchLoad(bench::script::LoadArgs),
@@ -280,6 +282,7 @@ fn carry_out(parsed: Parsed) -> Result<(), Stop> {
         Command::Forget(args) => forget::run(&args)?,
         Command::Bump(args) => bump::run(&args)?,
         Command::Guard(args) => guard::run(&args)?,
+        Command::CheckDrive(drive) => drive.print_fault()?,
         Command::Relay(args) => relay::run(&args)?,
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::prometheus::Metrics;
+use crate::channels::lock_file;
 use crate::error::errno_name;
 use crate::os::kernel::{self, Feature};
 use crate::store::Store;
@@ -19,6 +20,11 @@ pub(super) fn add(m: &mut Metrics, store: &Store) {
     for feature in Feature::ALL {
         family.sample(&[("feature", feature.name())], kernel::lacks(feature));
     }
+    let help = "Whether a stand-in serves while the store is being scanned or loaded.";
+    m.gauge("fencefs_store_opening", help, store.opening_store().is_some());
+    let help = "How many records or keys the current phase of opening the store has handled; otherwise 0.";
+    let progress = store.opening_store().and_then(lock_file::progress_of);
+    m.gauge("fencefs_store_opening_progress", help, progress.map_or(0, |(_, count)| count));
     let disk = store.disk_status();
     m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());
     if let Some(drive) = store.missing_drive() {

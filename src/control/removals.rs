@@ -78,18 +78,21 @@ impl Removals {
         coordinator: &Coordinator,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Removals>> {
-        let removals =
-            Removals::open_without_keeper(StoreRoot::lock(root)?, settings, coordinator, progress)?;
+        let root = StoreRoot::lock(root)?;
+        let prepare = |store: &Arc<Store>| store.replace_superseded(None);
+        let removals = Removals::open_without_keeper(root, settings, coordinator, progress, prepare)?;
         removals.store.start_keeper()?;
         Ok(removals)
     }
 
     /// Like [`Removals::open`], but the caller locks the store and starts its keeper.
+    /// `prepare` gets the recovered store before any removal is carried out or acknowledged.
     pub(crate) fn open_without_keeper(
         root: StoreRoot,
         settings: &StoreSettings,
         coordinator: &Coordinator,
         progress: &mut dyn FnMut(&str, u64),
+        prepare: impl FnOnce(&Arc<Store>) -> Result<()>,
     ) -> Result<Arc<Removals>> {
         let membership = match coordinator {
             Coordinator::Local => None,
@@ -112,6 +115,10 @@ impl Removals {
         root.storage().require_no_loss(&*ledger, &standing)?;
         root.storage().note_asked(&standing)?;
         let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
+        if let Err(e) = prepare(&store) {
+            ledger.leave(store.storage().identity());
+            return store.close().and(Err(e));
+        }
         let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
             store,
@@ -205,6 +212,10 @@ impl Removals {
     /// proven to be its own, [`Kind::UnsupportedCleanup`] where one of all would leave values: then nothing has changed, the
     /// ledger included.
     pub fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
+        if self.store.opening_store().is_some() {
+            let why = "the store is being opened; repeat the removal once it is open";
+            return Err(Error::new(Kind::Coordinator(libc::ENODEV), why));
+        }
         if let Some(drive) = self.store.missing_drive() {
             let why = format!(
                 "the drive {} is missing, and may come back with its values; repeat the removal once it is back",

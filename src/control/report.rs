@@ -54,6 +54,7 @@ use serde_json::{Map, Value, json};
 use super::prometheus::Metrics;
 use super::removals::Removals;
 use super::status::{AttachedEntry, FleetHealth, Status, Steps, TenantEntry};
+use crate::channels::lock_file;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::{Pending, Request, RequestState, RosterEntry, StorageStatus, Submitted, Trouble};
@@ -128,6 +129,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         disk_error: disk.failure.map(|failure| failure.cause),
         disk_failures: disk.failures,
         missing_drive: store.missing_drive().map(|drive| drive.path.clone()),
+        stand_in: stand_in_reason(store, tenant.is_none()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
         options: Some(options(removals, tenant.is_some())),
@@ -145,6 +147,16 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         fleet_health: removals.is_shared().then(|| fleet_health(removals)),
     };
     Ok(members(json!(status)))
+}
+
+/// Why a stand-in serves, if one does. A tenant is not told how many keys the others have.
+fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
+    let Some(opening) = store.opening_store() else {
+        return store.missing_drive().and(store.disk_status().failure).map(|failure| failure.cause);
+    };
+    let progress = lock_file::progress_of(opening).filter(|_| shows_counts);
+    let progress = progress.map(|(phase, count)| format!(" ({phase}: {count})")).unwrap_or_default();
+    Some(format!("the store is being opened{progress}"))
 }
 
 /// The members of a JSON object.

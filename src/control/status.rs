@@ -81,7 +81,8 @@ pub(crate) struct Status {
     /// The UUID that identifies the store. It changes if the store takes a new ID.
     pub(crate) storage_id: Option<String>,
     /// It is normally `"ready"`. It is `"removing"` while a removal blocks writes, `"failed"` if the last
-    /// attempt at a removal failed, and `"disk_failed"` while the disk has failed.
+    /// attempt at a removal failed, and `"disk_failed"` while the disk has failed. With `--max-wait`, it is
+    /// `"opening"` while the store is being opened.
     pub(crate) state: Option<String>,
     /// The latest error of the disk or of background work, or null. If the daemon retries the failed work,
     /// the error stays until the work succeeds.
@@ -149,6 +150,9 @@ pub(crate) struct Status {
     /// The path of the drive while the mount serves without that drive, and otherwise null. `disk_error` then
     /// says why the drive cannot be used.
     pub(crate) missing_drive: Option<String>,
+    /// Why a stand-in serves in place of the store, or null. While the store is being opened, it has the
+    /// progress.
+    pub(crate) stand_in: Option<String>,
     /// How many values were deleted because a write error or a power loss may have damaged them.
     pub(crate) lost_values: u64,
     /// How many stored files failed validation, and were set aside instead of being served.

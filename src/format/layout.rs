@@ -10,6 +10,8 @@ pub const LOCK: &str = "lock";
 pub const CLOSED_XATTR: &str = "user.fencefs.closed";
 /// The attribute of the lock file that says how far a long start or stop is.
 pub(crate) const PROGRESS_XATTR: &str = "user.fencefs.progress";
+/// The attribute that opens a tenant's directories to its group. The mount shows its absence as `off`.
+pub(crate) const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
 /// Eviction order at the last clean stop: a hint, never evidence that a key exists.
 pub const ORDER: &str = "order";
 /// What was known to be its tenant's at the last clean stop: a hint that spares looking into it.
@@ -20,6 +22,8 @@ pub const CHECKPOINT: &str = "checkpoint";
 pub(crate) const RETENTIONS: &str = "retentions";
 /// The files that programs have open: a hint for the next daemon.
 pub(crate) const OPEN: &str = "open-files";
+/// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.
+pub(crate) const SUPERSEDED: &str = "superseded";
 /// While a legacy directory is attached: its path. Removals that are pending then are about it too.
 pub const ATTACHED: &str = "attached";
 /// On XFS and btrfs: free blocks that the store holds for a full disk. It has no content.

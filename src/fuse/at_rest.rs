@@ -20,11 +20,14 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
 const OWN_THREAD: &str = "fencefs-at-rest";
 /// Threads that run by the clock, and so never come to rest, by the first 15 bytes of their names.
-const PERIODIC: [&str; 7] = [
+const PERIODIC: [&str; 10] = [
     OWN_THREAD,
     "fencefs-timer",
     "fencefs-watch",
     "fencefs-horizon",
+    "fencefs-drive",
+    "fencefs-outline",
+    "fencefs-held",
     "fencefs-lease",
     "fencefs-heard",
     "fencefs-replace",

@@ -164,6 +164,15 @@ macro_rules! known {
     };
 }
 
+/// While the store is being opened, holds a request that the stand-in cannot answer truly (`opening.rs`).
+macro_rules! waits_for_store {
+    ($fs:ident, $req:ident, $reply:ident $(, if $condition:expr)?) => {
+        if $fs.opening.is_some() $(&& $condition)? {
+            return $fs.held.hold($req.pid(), move |errno| $reply.error(errno));
+        }
+    };
+}
+
 impl Filesystem for Dispatcher {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.greet(config);
@@ -182,8 +191,11 @@ impl Filesystem for Dispatcher {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let fs = self.begin(Operation::Lookup);
         known!(fs, parent, reply);
-        let (who, name) = (fs.sender(req), RequestName::new(parent, name));
-        fs.wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, name, reply));
+        let who = fs.sender(req);
+        let request = RequestName::new(parent, name);
+        fs.screen_walk(who, Some((parent, name.as_bytes())), reply, ReplyEntry::error, move |fs, reply| {
+            fs.wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, request, reply));
+        });
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -199,9 +211,12 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Getattr);
         let who = fs.caller_at(req, Call::Inspect, ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
+            waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
             return reply.answer(fs.attr_of_inherited(who, ino));
         }
-        fs.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
+        fs.screen_walk(who, None, reply, ReplyAttr::error, move |fs, reply| {
+            fs.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
+        });
     }
 
     fn setattr(
@@ -225,6 +240,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Setattr);
         known!(fs, ino, reply);
+        waits_for_store!(fs, req, reply, if fs.is_directory_at(ino));
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
         fs.setattr(fs.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
     }
@@ -277,6 +293,7 @@ impl Filesystem for Dispatcher {
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Rmdir);
+        waits_for_store!(fs, req, reply);
         fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::rmdir);
     }
 
@@ -307,6 +324,10 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin(Operation::Rename);
+        let moves_directory = || {
+            fs.names_directory(parent, name.as_bytes()) || fs.names_directory(newparent, newname.as_bytes())
+        };
+        waits_for_store!(fs, req, reply, if moves_directory());
         let locked = fs.locker(req, [parent, newparent]);
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
@@ -337,6 +358,7 @@ impl Filesystem for Dispatcher {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let fs = self.begin(Operation::Open);
+        waits_for_store!(fs, req, reply, if matches!(fs.inode(ino), Inode::Virtual(v) if v.needs_ledger()));
         let (flags, later) = (Flags(flags.0), Arc::clone(&fs));
         let who = fs.caller_at(req, Call::Open(flags), ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
@@ -373,6 +395,7 @@ impl Filesystem for Dispatcher {
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         fs.note_new_name(locked.who, &name, how);
+        fs.note_created(locked.who, &name);
         fs.store.note_value_created(locked.who.tid);
         // The kernel leaves these flags out of an OPEN.
         let locked = Locked { call: Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL))), ..locked };
@@ -397,6 +420,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let fs = self.begin(Operation::Create);
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
         let (later, locked) = (Arc::clone(&fs), fs.creator(req, parent, owner));
         fs.store.note_value_created(locked.who.tid);
         fs.gate.pass(locked.who, reply, ReplyCreate::error, move |reply| {
@@ -503,6 +527,7 @@ impl Filesystem for Dispatcher {
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let fs = self.begin(Operation::Readdir);
         known!(fs, ino, reply);
+        waits_for_store!(fs, req, reply);
         fs.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
     }
 
@@ -516,11 +541,13 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Readdir);
         known!(fs, ino, reply);
+        waits_for_store!(fs, req, reply);
         fs.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
     }
 
-    fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Fsync);
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
         let later = Arc::clone(&fs);
         fs.on_pool(reply, move |_| {
             later.publish_all_deferred();
@@ -528,8 +555,9 @@ impl Filesystem for Dispatcher {
         });
     }
 
-    fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.begin(Operation::Other);
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
         fs.statfs(ino, reply);
     }
 
@@ -544,6 +572,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin(Operation::Other);
+        waits_for_store!(fs, req, reply, if fs.is_directory_at(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
         fs.change_xattr(who, ino, reply, move |fs, id| fs.setxattr(who, id, &name, &value, flags));
@@ -577,6 +606,7 @@ impl Filesystem for Dispatcher {
         if let Some(refusal) = fs.write_refusal(ino).filter(|_| name == CAPABILITY) {
             return reply.error(errno(&refusal));
         }
+        waits_for_store!(fs, req, reply, if fs.is_directory_at(ino));
         let (who, name) = (fs.caller_at(req, Call::Change, ino), name.as_bytes().to_vec());
         fs.change_xattr(who, ino, reply, move |fs, id| fs.removexattr(who, id, &name));
     }
@@ -594,6 +624,7 @@ impl Filesystem for Dispatcher {
     ) {
         let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT | BORROW);
         let fs = if is_timed { self.begin(Operation::Other) } else { self.begin_untimed() };
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
         match fs.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());

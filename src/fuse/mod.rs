@@ -19,6 +19,7 @@ mod locked_dirs;
 mod mount;
 mod namespace;
 mod open_files;
+mod opening;
 mod passthrough;
 mod reply;
 mod schedule;
@@ -85,6 +86,9 @@ struct Fs {
     locked: locked_dirs::LockedDirs,
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,
+    /// Set in the stand-in of a store that is being opened.
+    opening: Option<opening::Opening>,
+    held: takeover::held::HeldRequests,
     idmap: identify::Idmap,
     passthrough: AtomicBool,
     /// `--direct-io native`.

@@ -82,6 +82,11 @@ impl Stopper {
         self.end.changed.notify_all();
     }
 
+    /// Whether [`Stopper::leave`] has let go of the connection.
+    pub(crate) fn has_left(&self) -> bool {
+        self.end.left.load(Ordering::SeqCst)
+    }
+
     /// Lets go of the connection, for another daemon to take over, and ends; `run` returns soon after. A mount that
     /// cannot be handed on goes on.
     pub fn leave(&self) {
@@ -188,6 +193,8 @@ impl Fs {
             locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
+            opening: store.opening_store().map(|_| super::opening::Opening::new()),
+            held: Default::default(),
             idmap: Idmap::default(),
             passthrough: AtomicBool::new(false),
             has_native_direct_io: AtomicBool::new(false),
@@ -339,7 +346,6 @@ impl Mount {
             return Ok(());
         }
         let tried = if self.fs.is_passthrough() {
-            // The id is not given back: one file without a name, for as long as the mount lives.
             passthrough::register(&self.session, &self.fs.store.probe_file()?)
         } else {
             let release = kernel::release_name();
@@ -347,6 +353,12 @@ impl Mount {
                 format!("it needs Linux 6.9, built with CONFIG_FUSE_PASSTHROUGH, and this is {release}");
             Err(Error::new(Kind::Unsupported, why))
         };
+        // The registered file would keep the drive busy for as long as any container holds the mount.
+        if let Ok(id) = tried
+            && let Err(e) = device::close_backing(self.session.as_fd(), id)
+        {
+            log::debug!("cannot release the file that tested passthrough: {e}");
+        }
         match tried {
             Ok(id) if self.fs.inodes.follows_another_daemon() => close_backings(&self.session, id),
             Ok(_) => Ok(()),

@@ -48,12 +48,40 @@ fn pending_signals(tid: u32) -> Option<u64> {
 
 /// Whether a thread is in read(2), which is where fanotify(7) opens a file for its listener. It can wait, like [`system_call`].
 pub(crate) fn is_reading(tid: u32) -> bool {
-    system_call(tid).is_some_and(|call| [libc::SYS_read, libc::SYS_readv].contains(&call))
+    system_call(tid).is_some_and(|(call, _)| [libc::SYS_read, libc::SYS_readv].contains(&call))
+}
+
+/// What a thread walks a path for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Unlink,
+    RemoveDirectory,
+    /// opendir(3), which is told from other opens of a directory by its O_NONBLOCK.
+    List,
+    Other,
+}
+
+/// The purpose of a thread's system call; `None` if that cannot be known. It can wait, like [`system_call`].
+pub(crate) fn purpose(tid: u32) -> Option<Purpose> {
+    const OPENDIR: i32 = libc::O_DIRECTORY | libc::O_NONBLOCK;
+    let (call, arguments) = system_call(tid)?;
+    let has_flags = |at: usize, flags: i32| arguments.get(at).is_some_and(|it| *it as i32 & flags == flags);
+    Some(match call {
+        libc::SYS_unlinkat if has_flags(2, libc::AT_REMOVEDIR) => Purpose::RemoveDirectory,
+        libc::SYS_unlinkat => Purpose::Unlink,
+        libc::SYS_openat if has_flags(2, OPENDIR) => Purpose::List,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_unlink => Purpose::Unlink,
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_rmdir => Purpose::RemoveDirectory,
+        libc::SYS_io_uring_enter => return None,
+        _ => Purpose::Other,
+    })
 }
 
 /// Whether a thread is in unlink(2); `None` if that cannot be known. It can wait, like [`system_call`].
 pub(crate) fn is_unlinking(tid: u32) -> Option<bool> {
-    system_call(tid).map(|call| match call {
+    system_call(tid).map(|(call, _)| match call {
         libc::SYS_unlinkat => true,
         #[cfg(target_arch = "x86_64")]
         libc::SYS_unlink => true,
@@ -61,14 +89,17 @@ pub(crate) fn is_unlinking(tid: u32) -> Option<bool> {
     })
 }
 
-/// The number of the system call that a thread is in; `None` if the daemon may not trace it.
+/// The number and the arguments of the system call that a thread is in; `None` if the daemon may not trace it.
 ///
 /// It waits until the thread sleeps, so it is not for an event loop. Nor is it for a FLUSH, whose caller may hold the lock of execve(2).
-fn system_call(tid: u32) -> Option<libc::c_long> {
+fn system_call(tid: u32) -> Option<(libc::c_long, Vec<u64>)> {
     for _ in 0..SLEEP_LOOKS {
-        match fs::read_to_string(format!("/proc/{tid}/syscall")).ok()?.split_whitespace().next()? {
+        let text = fs::read_to_string(format!("/proc/{tid}/syscall")).ok()?;
+        let mut words = text.split_whitespace();
+        let argument = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
+        match words.next()? {
             "running" => std::thread::sleep(SLEEP_PAUSE),
-            number => return number.parse().ok(),
+            number => return Some((number.parse().ok()?, words.map_while(argument).collect())),
         }
     }
     None

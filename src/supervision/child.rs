@@ -1,8 +1,13 @@
 //! A daemon as its supervisor's child: its start, its lines and its end.
 
-use std::os::fd::BorrowedFd;
-use std::process::{self, Command, ExitStatus, Stdio};
+use std::io::Write;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::{self, Command, ExitStatus};
+use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
 
 use crate::channels::pipe::{self, Line};
 use crate::channels::threads;
@@ -12,6 +17,8 @@ use crate::sync::spawn;
 
 /// How long the kernel must hold the last threads of a daemon, which usually go at once.
 const HELD_WAIT: Duration = Duration::from_millis(50);
+/// How long a killed daemon gets to end, if its drive may hang.
+const KILL_WAIT: Duration = Duration::from_secs(1);
 const END_POLL: Duration = Duration::from_millis(10);
 
 /// What a supervisor hears of its daemon.
@@ -21,25 +28,71 @@ pub(super) enum Report {
     Ended(Option<ExitStatus>),
 }
 
-/// Starts a daemon with the connection `device` on its stdin, and a thread that passes its reports to `tell`.
-pub(super) fn start(
-    mut command: Command,
-    device: BorrowedFd<'_>,
-    tell: impl Fn(Report) + Send + 'static,
-) -> Result<OtherProcess> {
-    let what = format!("cannot start {}", command.get_program().display());
-    let spawned = device.try_clone_to_owned().and_then(|fd| command.stdin(fd).stdout(Stdio::piped()).spawn());
-    let mut child = spawned.map_err(|e| Error::os(what.clone(), e))?;
-    // It cannot be reaped before the thread below begins.
-    let process = OtherProcess::open(child.id());
-    let process = process.ok_or_else(|| Error::new(Kind::NotFound, format!("{what}: it has no pidfd")))?;
-    spawn("daemon", move || {
-        child.stdout.take().into_iter().flat_map(pipe::lines).map(Report::Said).for_each(&tell);
-        if let Err(e) = end_of(&mut child).map(Report::Ended).map(tell).and_then(|()| child.wait()) {
-            log::error!("cannot wait for the daemon: {e}");
+/// A daemon or an interim daemon that runs.
+pub(super) struct Child {
+    pub(super) process: OtherProcess,
+    socket: UnixStream,
+    pub(super) live_since: Option<Instant>,
+    /// Why it does not start, or why it is killed.
+    pub(super) refusal: Option<String>,
+    /// When it is killed. Once it has been, this is when it counts as gone.
+    pub(super) deadline: Option<Instant>,
+    pub(super) is_killed: bool,
+}
+
+impl Child {
+    /// Starts a daemon with the connection `device` on its stdin, and a thread that passes its ID and its reports to `tell`.
+    pub(super) fn start(
+        mut command: Command,
+        device: BorrowedFd<'_>,
+        tell: impl Fn(u32, Report) + Send + 'static,
+    ) -> Result<Child> {
+        let what = format!("cannot start {}", command.get_program().display());
+        let failed = |e| Error::os(what.clone(), e);
+        let (socket, stdout) = UnixStream::pair().map_err(failed)?;
+        let heard = socket.try_clone().map_err(failed)?;
+        // The thread comes first, so that no daemon runs unheard at a limit on tasks.
+        let (send, started) = channel();
+        spawn("daemon", move || started.into_iter().for_each(|child| listen(child, &heard, &tell)))?;
+        command.stdin(device.try_clone_to_owned().map_err(failed)?).stdout(OwnedFd::from(stdout));
+        let child = command.spawn().map_err(failed)?;
+        // It cannot be reaped before the thread has it.
+        let process = OtherProcess::open(child.id());
+        let process =
+            process.ok_or_else(|| Error::new(Kind::NotFound, format!("{what}: it has no pidfd")))?;
+        drop(send.send(child));
+        Ok(Child { process, socket, live_since: None, refusal: None, deadline: None, is_killed: false })
+    }
+
+    /// Sends a line. If the daemon has died, its end is reported.
+    pub(super) fn say(&self, line: &str) {
+        drop((&self.socket).write_all(format!("{line}\n").as_bytes()));
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        if let Err(e) = self.process.signal(signal) {
+            log::debug!("{e}");
         }
-    })?;
-    Ok(process)
+    }
+
+    /// Kills it. If it `may_be_stuck` on a drive, it soon counts as gone: its threads never return from the kernel to the program.
+    pub(super) fn kill(&mut self, why: String, may_be_stuck: bool) {
+        self.refusal.get_or_insert(why);
+        self.is_killed = true;
+        self.deadline = may_be_stuck.then(|| Instant::now() + KILL_WAIT);
+        self.signal(Signal::KILL);
+    }
+}
+
+fn listen(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, Report)) {
+    let pid = child.id();
+    for line in pipe::lines(heard) {
+        tell(pid, Report::Said(line));
+    }
+    let told = end_of(&mut child).map(|status| tell(pid, Report::Ended(status)));
+    if let Err(e) = told.and_then(|()| child.wait()) {
+        log::error!("cannot wait for the daemon: {e}");
+    }
 }
 
 /// How a daemon has ended whose descriptors are closed. `None` where nothing is left of it but threads which the kernel holds for

@@ -41,7 +41,13 @@ type Log<'a> = (Option<&'a File>, bool);
 
 /// Starts the guard of a mount, which can do without one. Only the main thread may call this, since the guard waits for the
 /// caller's death. `connection` is that of a supervised daemon, whose death the supervisor logs. Otherwise the guard logs it.
-pub(crate) fn start(mountpoint: &Path, connection: Option<u32>, log: Log<'_>) -> Option<RunningMark> {
+/// With `may_stay`, the supervisor replaces a dead daemon that is stuck on its drive.
+pub(crate) fn start(
+    mountpoint: &Path,
+    connection: Option<u32>,
+    may_stay: bool,
+    log: Log<'_>,
+) -> Option<RunningMark> {
     let start = || -> Result<Option<RunningMark>> {
         let mounted = mountinfo::at(mountpoint)?.map(|mount| mount.device.1);
         let Some(number) = connection.or(mounted) else { return Ok(None) };
@@ -51,6 +57,7 @@ pub(crate) fn start(mountpoint: &Path, connection: Option<u32>, log: Log<'_>) ->
         let mut command = service::without_manager(Path::new(OWN_PROGRAM));
         command.arg0("fencefs").args(["guard", &format!("--daemon={}", std::process::id())]);
         command.args(connection.map(|_| format!("--supervisor={}", parent_id())));
+        command.args(may_stay.then_some("--may-stay"));
         command.args(log.1.then_some("--syslog")).arg("--").arg(mountpoint);
         let spawned = command.stdin(device::abort_file(number)?).stdout(stdout).stderr(stderr).spawn();
         spawned.map(|_| mark).map_err(|e| Error::os("cannot start it", e))
@@ -61,7 +68,7 @@ pub(crate) fn start(mountpoint: &Path, connection: Option<u32>, log: Log<'_>) ->
 
 /// Whether a daemon that has died is gone, so that another one can take its mount over. Threads of it that the kernel holds for programs
 /// which wait for an answer are no hindrance while there is somebody to start that one.
-fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>) -> bool {
+fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_stay: bool) -> bool {
     let died = Instant::now();
     while !daemon.has_ended(LOOK) {
         let hinders = threads::wait_for_own_mount(daemon.pid)
@@ -69,12 +76,15 @@ fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>) -> bool
         if died.elapsed() >= GRACE && (hinders || supervisor.is_none_or(|it| it.has_ended(Duration::ZERO))) {
             return false;
         }
+        if died.elapsed() >= GRACE && may_stay {
+            break;
+        }
     }
     true
 }
 
 /// Waits for the daemon's death and aborts its connection. Returns whether the guard must log that the daemon was killed or has crashed.
-pub(crate) fn run(daemon: u32, supervisor: Option<u32>) -> Result<bool> {
+pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Result<bool> {
     privileges::keep_none();
     // Whoever ends every process by the daemon's name leaves this one, which then ends what those leave behind.
     if let Err(e) = rustix::thread::set_name(c"fuse-guard") {
@@ -89,9 +99,9 @@ pub(crate) fn run(daemon: u32, supervisor: Option<u32>) -> Result<bool> {
     if parent_id() == daemon {
         signals::received(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
     }
-    if watched
-        .is_some_and(|[daemon, supervisor]| daemon.is_none_or(|it| is_followed(&it, supervisor.as_ref())))
-    {
+    if watched.is_some_and(|[daemon, supervisor]| {
+        daemon.is_none_or(|it| is_followed(&it, supervisor.as_ref(), may_stay))
+    }) {
         return Ok(false);
     }
     let abort = rustix::io::dup(std::io::stdin())

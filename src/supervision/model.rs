@@ -1,32 +1,40 @@
 //! (tests) The supervisor's real decisions against a model of everything around it, in every order.
 //!
 //! Commands ask for reloads and may give up. Daemons fail to start, crash or freeze. Another supervisor takes the mount over or
-//! fails to, and an administrator signals or unmounts.
+//! fails to, and an administrator signals or unmounts. Drives fail, interim daemons come and go, and a rollback stops the
+//! supervisor while its predecessor still runs.
 
 use std::time::Duration;
 
 use stateright::{Checker, Model, Property};
 
-use super::state::{Action, End, Event, Exit, Look, Options, Reload, Start, State};
+use super::state::{Action, End, Event, Exit, Interim, Look, Options, Reload, Start, State};
 
 const ONE_DAEMON: &str = "one daemon serves at a time";
 const ONE_ANSWER: &str = "each reload gets one answer";
 const NO_CHANGE: &str = "a failed reload changes nothing";
-const NO_UNMOUNT: &str = "nothing unmounts unasked";
+const NO_UNMOUNT: &str = "nothing unmounts or mounts unasked";
+const NO_WAIT: &str = "with --max-wait, a connection without a daemon gets an interim one";
+const STAND_IN: &str = "a stand-in follows a failed drive";
+const NO_KILL: &str = "a daemon that waits for the disk or for its turn is not killed";
 
 const RELOADS: u8 = 2;
 /// How often a daemon or a trial may fail in one history. That is enough to give up a connection.
 const FAILURES: u8 = 4;
 
 /// The options of reload `number`. Those of the mount have the number 0.
-fn options(number: u8) -> Options {
-    Options { argv: vec![number.to_string().into()], watchdog: None }
+/// In a mount that `has_stand_in`, the reload takes `--max-wait` away, as a downgrade does.
+fn options(number: u8, has_stand_in: bool) -> Options {
+    let max_wait = (has_stand_in && number == 0).then_some(Duration::ZERO);
+    Options { argv: vec![number.to_string().into()], watchdog: None, max_wait, may_lack_drive: has_stand_in }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Daemon {
     options: Options,
     serves: bool,
+    has_opened: bool,
+    has_connection: bool,
     /// It has been asked to release the mount or to unmount.
     is_leaving: bool,
 }
@@ -52,7 +60,13 @@ enum Mailbox {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct World {
     state: State,
+    has_stand_in: bool,
     daemon: Option<Daemon>,
+    /// The interim daemon as it really is. `Impossible` lasts until the next daemon's start.
+    interim: Interim,
+    has_failed_drive: bool,
+    /// The connection has been replaced, and no daemon has served the new one.
+    is_unseen: bool,
     successor: Successor,
     mailbox: Mailbox,
     /// The number of the last reload, and whether its command still waits.
@@ -72,7 +86,10 @@ struct World {
     was_live: bool,
     /// The supervisor from which the mount is being taken over still stands by.
     has_predecessor: bool,
+    /// That supervisor still runs, and would take the mount back.
+    has_heir: bool,
     was_stopped: bool,
+    repeats_stop: bool,
     is_unmounted: bool,
     has_exited: bool,
     broken: Option<&'static str>,
@@ -86,8 +103,16 @@ enum Move {
     DeliverSignal,
     Stop,
     Unmount,
+    Open,
     Ready,
+    Release,
     Leave,
+    FailDrive,
+    WaitForDisk,
+    Alarm,
+    InterimReady,
+    EndInterim,
+    EndHeir,
     Die { is_killed: bool },
     Freeze,
     EndTrial { passes: bool },
@@ -112,6 +137,18 @@ enum Fault {
     EndsWithDaemon,
     /// It does not give the mount back when the first daemon of a take-over fails.
     KeepsFailedTakeOver,
+    /// It unmounts in a rollback.
+    IgnoresHeir,
+    /// It lets a daemon take the connection while the interim one serves.
+    ForgetsInterim,
+    /// It lets calls wait while the old daemon closes the store.
+    IgnoresRelease,
+    /// It starts a daemon on a drive that hangs.
+    ForgetsOutage,
+    /// It kills a daemon in a long sync.
+    IgnoresDisk,
+    /// It mounts again after an administrator has unmounted the dead mount.
+    IgnoresLostPlace,
 }
 
 struct Supervision(Option<Fault>);
@@ -124,6 +161,12 @@ impl Supervision {
             (Some(Fault::AlwaysAppliesTenants), _) => state.is_next_requested = true,
             (Some(Fault::EndsWithDaemon), Event::Ended(end)) => state.is_stopping |= end.is_in_order,
             (Some(Fault::KeepsFailedTakeOver), _) => state.is_on_probation = false,
+            (Some(Fault::IgnoresHeir), Event::Stop { has_heir }) => *has_heir = false,
+            (Some(Fault::ForgetsInterim), Event::Opened) => state.interim = Interim::None,
+            (Some(Fault::IgnoresRelease), Event::Released) => return Vec::new(),
+            (Some(Fault::ForgetsOutage), Event::Looked(_)) => state.outage = None,
+            (Some(Fault::IgnoresDisk), Event::Frozen { waits_for_disk, .. }) => *waits_for_disk = false,
+            (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_place }) => *has_lost_place = false,
             _ => {}
         }
         let (is_end, mut actions) = (matches!(event, Event::Ended(_)), state.step(event));
@@ -153,17 +196,28 @@ impl Supervision {
         let served = serves.then_some(Duration::ZERO);
         self.tell(
             world,
-            Event::Ended(End { served, is_in_order, was_killed, is_explained: false, cause: String::new() }),
+            Event::Ended(End {
+                served,
+                is_in_order,
+                has_unmounted: false,
+                was_killed,
+                is_explained: false,
+                cause: String::new(),
+            }),
         );
     }
 }
 
 impl World {
-    fn new(was_live: bool, has_predecessor: bool) -> World {
-        let (state, start) = State::begin(options(0), was_live, has_predecessor);
+    fn new(was_live: bool, has_predecessor: bool, has_stand_in: bool) -> World {
+        let (state, actions) = State::begin(options(0, has_stand_in), was_live, has_predecessor);
         let mut world = World {
             state,
+            has_stand_in,
             daemon: None,
+            interim: Interim::None,
+            has_failed_drive: false,
+            is_unseen: false,
             successor: Successor::Absent,
             mailbox: Mailbox::Empty,
             reloads: 0,
@@ -178,17 +232,37 @@ impl World {
             failed_starts: 0,
             was_live,
             has_predecessor,
+            has_heir: has_predecessor,
             was_stopped: false,
+            repeats_stop: false,
             is_unmounted: false,
             has_exited: false,
             broken: None,
         };
-        world.carry_out(start);
+        for action in actions {
+            world.carry_out(action);
+        }
         world
     }
 
     fn require(&mut self, rule: &'static str, holds: bool) {
         self.broken = self.broken.or((!holds).then_some(rule));
+    }
+
+    fn options(&self, number: u8) -> Options {
+        options(number, self.has_stand_in)
+    }
+
+    fn has_lost_place(&self) -> bool {
+        self.is_unseen && self.is_unmounted
+    }
+
+    /// Whether calls wait that `--max-wait` covers, and nothing is under way to end that.
+    fn leaves_calls_waiting(&self) -> bool {
+        let is_covered = self.has_stand_in && self.reloads == 0 && !self.is_unseen;
+        let is_ending = self.was_stopped || self.has_exited;
+        let is_served = self.daemon.as_ref().is_some_and(|daemon| daemon.has_connection);
+        is_covered && !is_ending && !is_served && self.interim == Interim::None && self.failed_starts < 4
     }
 
     fn is_claimed(&self) -> bool {
@@ -207,35 +281,74 @@ impl World {
 
     fn carry_out(&mut self, action: Action) -> Option<Event> {
         match action {
-            Action::Start(Start { options: given, applies_tenants, .. }) => {
+            Action::Start(Start { options: given, applies_tenants, outage, .. }) => {
                 self.require(ONE_DAEMON, self.daemon.is_none() && !self.is_claimed());
-                let is_reload = self.is_awaited() && given == options(self.reloads);
+                let is_reload = self.is_awaited() && given == self.options(self.reloads);
                 self.require(NO_CHANGE, !self.refused.contains(&given));
                 self.require(NO_CHANGE, !applies_tenants || self.may_apply_tenants || is_reload);
                 self.may_apply_tenants = false;
-                self.daemon = Some(Daemon { options: given, serves: false, is_leaving: false });
+                let has_failed_drive = std::mem::take(&mut self.has_failed_drive);
+                self.require(STAND_IN, outage.is_some() || !has_failed_drive);
+                let has_connection = given.max_wait.is_none();
+                self.require(ONE_DAEMON, !(has_connection && self.interim.runs()));
+                if has_connection || self.interim == Interim::Impossible {
+                    self.interim = Interim::None;
+                }
+                let has_opened = has_connection;
+                self.daemon = Some(Daemon {
+                    options: given,
+                    serves: false,
+                    has_opened,
+                    has_connection,
+                    is_leaving: false,
+                });
             }
-            Action::Announce => (self.was_live, self.has_predecessor) = (true, false),
+            Action::GiveTurn => {
+                self.require(ONE_DAEMON, !self.interim.runs());
+                self.interim = Interim::None;
+                self.daemon.as_mut()?.has_connection = true;
+            }
+            Action::SetAlarm(_) => self.interim = Interim::Due,
+            Action::StartInterim(_) => {
+                let is_held = self.daemon.as_ref().is_some_and(|daemon| daemon.has_connection);
+                self.require(ONE_DAEMON, !is_held && !self.is_claimed() && !self.interim.runs());
+                self.interim = Interim::Starting;
+            }
+            Action::DismissInterim => self.interim = Interim::Leaving,
+            Action::Announce | Action::AnnounceInterim => {
+                self.require(NO_UNMOUNT, !self.has_lost_place());
+                self.require(NO_UNMOUNT, action == Action::Announce || !self.has_predecessor);
+                self.was_live = true;
+                self.has_predecessor = false;
+                self.is_unseen = false;
+            }
+            Action::GiveBack => self.repeats_stop = true,
+            Action::Kill(_) => self.require(NO_KILL, false),
             Action::ReadMailbox => {
                 let is_new = self.is_waiting && self.mailbox == Mailbox::Requested(self.reloads);
                 if is_new {
                     (self.mailbox, self.owes_answer) = (Mailbox::Taken(self.reloads), true);
                 }
-                return Some(Event::Mail(is_new.then(|| options(self.reloads))));
+                return Some(Event::Mail(is_new.then(|| self.options(self.reloads))));
             }
             Action::TryOut(_) => self.has_trial = true,
             Action::Answer(refusal) => self.answer(refusal.is_some()),
             Action::HandOver => self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true),
             Action::Stop => {
-                self.require(NO_UNMOUNT, self.was_stopped);
+                let is_asked = self.was_stopped && !self.has_heir && !self.is_claimed();
+                self.require(NO_UNMOUNT, is_asked || self.has_lost_place());
                 self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true);
             }
-            Action::Reconnect => self.require(NO_UNMOUNT, self.failed_starts >= 2 && !self.has_predecessor),
+            Action::Reconnect => {
+                let least_failures = if self.has_stand_in { 4 } else { 2 };
+                self.require(NO_UNMOUNT, self.failed_starts >= least_failures && !self.has_predecessor);
+                self.is_unseen = true;
+            }
             Action::Exit(exit) => {
                 // All but the last two abort the connection.
                 let is_right = match exit {
                     Exit::Over { unmounts } => {
-                        let is_asked = if unmounts { self.was_stopped } else { self.is_unmounted };
+                        let is_asked = self.is_unmounted || unmounts && self.was_stopped && !self.has_heir;
                         is_asked && !self.is_claimed() && !self.has_predecessor
                     }
                     Exit::NotMounted(_) => !self.was_live,
@@ -255,9 +368,9 @@ impl World {
         let is_owed = std::mem::take(&mut self.owes_answer);
         self.require(ONE_ANSWER, is_owed);
         let Mailbox::Taken(number) = self.mailbox else { return };
-        let has_them = self.daemon.as_ref().is_some_and(|daemon| daemon.options == options(number));
+        let has_them = self.daemon.as_ref().is_some_and(|daemon| daemon.options == self.options(number));
         self.require(if is_refusal { NO_CHANGE } else { ONE_ANSWER }, has_them != is_refusal);
-        self.refused.extend(is_refusal.then(|| options(number)));
+        self.refused.extend(is_refusal.then(|| self.options(number)));
         (self.mailbox, self.is_waiting) = (Mailbox::Empty, false);
     }
 }
@@ -268,7 +381,11 @@ impl Model for Supervision {
 
     /// A new mount, the mount of a daemon without a supervisor, and a take-over.
     fn init_states(&self) -> Vec<World> {
-        vec![World::new(false, false), World::new(true, false), World::new(true, true)]
+        let starts = [(false, false), (true, false), (true, true)];
+        let worlds = |has_stand_in| {
+            starts.map(|(was_live, has_predecessor)| World::new(was_live, has_predecessor, has_stand_in))
+        };
+        [worlds(false), worlds(true)].concat()
     }
 
     fn actions(&self, world: &World, moves: &mut Vec<Move>) {
@@ -277,24 +394,39 @@ impl Model for Supervision {
         }
         let (daemon, may_fail) = (world.daemon.as_ref(), world.failures < FAILURES);
         let serves = daemon.is_some_and(|daemon| daemon.serves);
+        let has_connection = daemon.is_some_and(|daemon| daemon.has_connection);
+        let waits_for_turn = daemon.is_some_and(|daemon| daemon.has_opened && !has_connection && !serves);
+        let is_leaving = serves && daemon.is_some_and(|it| it.is_leaving || world.is_unmounted);
+        let most_reloads = if world.has_stand_in { 1 } else { RELOADS };
         let possible = [
             // A command that has found a daemon may leave its request after that daemon's death.
-            (Move::Reload, world.was_live && !world.is_waiting && world.reloads < RELOADS),
+            (Move::Reload, world.was_live && !world.is_waiting && world.reloads < most_reloads),
             (Move::GiveUp, world.is_waiting),
-            (Move::Signal, !world.was_signalled),
+            (Move::Signal, !world.was_signalled && !world.has_stand_in),
             (Move::DeliverSignal, world.has_signal),
-            (Move::Stop, !world.was_stopped),
+            (Move::Stop, !world.was_stopped || world.repeats_stop),
+            (Move::EndHeir, world.has_heir && !world.has_predecessor),
             (Move::Unmount, world.was_live && !world.is_unmounted),
-            (Move::Ready, daemon.is_some() && !serves),
-            (Move::Leave, serves && daemon.is_some_and(|it| it.is_leaving || world.is_unmounted)),
+            (Move::Ready, has_connection && !serves),
+            (Move::Open, daemon.is_some_and(|daemon| !daemon.has_opened)),
+            (Move::Release, is_leaving && has_connection && world.has_stand_in),
+            (Move::Leave, is_leaving),
+            (Move::FailDrive, daemon.is_some() && may_fail && world.has_stand_in),
+            (Move::WaitForDisk, daemon.is_some() && !(serves && has_connection)),
+            (Move::Alarm, world.state.interim == Interim::Due),
+            (Move::InterimReady, world.interim == Interim::Starting),
+            (Move::EndInterim, world.interim.runs()),
             (Move::Die { is_killed: false }, daemon.is_some() && may_fail),
             (Move::Die { is_killed: true }, daemon.is_some() && may_fail),
-            (Move::Freeze, daemon.is_some() && may_fail),
+            (Move::Freeze, daemon.is_some() && may_fail && !waits_for_turn),
             (Move::EndTrial { passes: true }, world.has_trial),
             (Move::EndTrial { passes: false }, world.has_trial && may_fail),
             (Move::Look, daemon.is_none()),
-            (Move::Succeed(Successor::Waiting), world.successor == Successor::Absent && serves),
-            (Move::Succeed(Successor::Starting), world.successor == Successor::Waiting && daemon.is_none()),
+            (
+                Move::Succeed(Successor::Waiting),
+                world.successor == Successor::Absent && serves && !world.interim.runs(),
+            ),
+            (Move::Succeed(Successor::Starting), world.successor == Successor::Waiting && !has_connection),
             (Move::Succeed(Successor::Serving), world.successor == Successor::Starting),
             (
                 Move::Succeed(Successor::Failed),
@@ -320,12 +452,50 @@ impl Model for Supervision {
             }
             Move::Stop => {
                 world.was_stopped = true;
-                self.tell(&mut world, Event::Stop);
+                world.repeats_stop = false;
+                let has_heir = world.has_heir || world.is_claimed();
+                self.tell(&mut world, Event::Stop { has_heir });
+            }
+            Move::EndHeir => world.has_heir = false,
+            Move::Open => {
+                world.daemon.as_mut()?.has_opened = true;
+                self.tell(&mut world, Event::Opened);
+            }
+            Move::Release => {
+                world.daemon.as_mut()?.has_connection = false;
+                self.tell(&mut world, Event::Released);
+            }
+            Move::FailDrive => {
+                world.has_failed_drive = true;
+                self.tell(&mut world, Event::Outage(String::new()));
+                self.end_daemon(&mut world, false, true);
+            }
+            Move::WaitForDisk => {
+                let daemon = world.daemon.as_ref()?;
+                let waits_for_turn = daemon.has_opened && !daemon.has_connection && !daemon.serves;
+                let frozen = Event::Frozen { has_let_go: daemon.serves, waits_for_disk: !waits_for_turn };
+                self.tell(&mut world, frozen);
+            }
+            Move::Alarm => {
+                world.interim = Interim::Impossible;
+                let is_free = !world.is_claimed();
+                self.tell(&mut world, Event::Alarm { is_free });
+            }
+            Move::InterimReady => {
+                world.interim = Interim::Serving;
+                let has_lost_place = world.has_lost_place();
+                self.tell(&mut world, Event::InterimReady { has_lost_place });
+            }
+            Move::EndInterim => {
+                world.interim =
+                    if world.interim == Interim::Starting { Interim::Impossible } else { Interim::None };
+                self.tell(&mut world, Event::InterimEnded);
             }
             Move::Unmount => world.is_unmounted = true,
             Move::Ready => {
                 (world.daemon.as_mut()?.serves, world.failed_starts) = (true, 0);
-                self.tell(&mut world, Event::Ready { has_lost_place: false });
+                let has_lost_place = world.has_lost_place();
+                self.tell(&mut world, Event::Ready { has_lost_place });
             }
             Move::Leave => self.end_daemon(&mut world, true, false),
             Move::Die { is_killed } => self.end_daemon(&mut world, false, is_killed),
@@ -345,8 +515,9 @@ impl Model for Supervision {
                 let look = Look {
                     is_claimed: world.is_claimed(),
                     is_taken: world.successor == Successor::Serving,
-                    is_unmounted: world.is_unmounted,
-                    has_lost_place: false,
+                    has_recalled: world.repeats_stop && world.has_heir,
+                    is_unmounted: world.is_unmounted && !world.is_unseen,
+                    has_lost_place: world.has_lost_place(),
                     is_awaited: world.is_awaited(),
                     is_due: true,
                 };
@@ -361,6 +532,7 @@ impl Model for Supervision {
             }
         }
         world.require(ONE_ANSWER, !(world.is_waiting && world.is_at_rest()));
+        world.require(NO_WAIT, !world.leaves_calls_waiting());
         Some(world)
     }
 
@@ -370,8 +542,17 @@ impl Model for Supervision {
             Property::always(ONE_ANSWER, |_, world: &World| world.broken != Some(ONE_ANSWER)),
             Property::always(NO_CHANGE, |_, world: &World| world.broken != Some(NO_CHANGE)),
             Property::always(NO_UNMOUNT, |_, world: &World| world.broken != Some(NO_UNMOUNT)),
+            Property::always(NO_WAIT, |_, world: &World| world.broken != Some(NO_WAIT)),
+            Property::always(STAND_IN, |_, world: &World| world.broken != Some(STAND_IN)),
+            Property::always(NO_KILL, |_, world: &World| world.broken != Some(NO_KILL)),
+            Property::sometimes("a rollback gives the mount back", |_, world: &World| {
+                world.has_heir
+                    && world.repeats_stop
+                    && world.has_exited
+                    && world.successor == Successor::Serving
+            }),
             Property::sometimes("a reload follows a refused one", |_, world: &World| {
-                world.refused == [options(1)] && world.state.options == options(2)
+                world.refused == [world.options(1)] && world.state.options == world.options(2)
             }),
             Property::sometimes("the mount is kept after a failed take-over", |_, world: &World| {
                 world.successor == Successor::Failed && world.is_at_rest()
@@ -397,6 +578,12 @@ fn planted_faults_are_found() {
         (Fault::AlwaysAppliesTenants, NO_CHANGE),
         (Fault::EndsWithDaemon, NO_UNMOUNT),
         (Fault::KeepsFailedTakeOver, NO_UNMOUNT),
+        (Fault::IgnoresHeir, NO_UNMOUNT),
+        (Fault::ForgetsInterim, ONE_DAEMON),
+        (Fault::IgnoresRelease, NO_WAIT),
+        (Fault::ForgetsOutage, STAND_IN),
+        (Fault::IgnoresDisk, NO_KILL),
+        (Fault::IgnoresLostPlace, NO_UNMOUNT),
     ] {
         let found = stateright::HasDiscoveries::AnyOf([rule].into());
         let checker = Supervision(Some(fault)).checker().finish_when(found).spawn_bfs().join();

@@ -7,11 +7,12 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use super::place::MountPaths;
+use super::state::LOOK_PAUSE;
 use super::trial;
 use crate::channels::lock_file::{StallLimit, Tell};
 use crate::channels::offer::Predecessor;
@@ -80,8 +81,19 @@ impl RunningDaemon {
 
     /// Waits for its end, and passes its progress to `tell`. Fails once it has made none for `limit`.
     pub(super) fn wait_for_end(&self, limit: Duration, tell: Tell) -> Result<()> {
+        self.wait_until(|| self.is_gone(), limit, tell)
+    }
+
+    /// Like [`RunningDaemon::is_gone`], but it is enough that it has released the connection.
+    fn has_let_go(&self) -> bool {
+        // The wait comes second, since the daemon still sends two notifications after the journal's end.
+        let has_ended_journal = Connection::is_let_go(&self.known);
+        self.is_gone() || has_ended_journal
+    }
+
+    fn wait_until(&self, is_done: impl Fn() -> bool, limit: Duration, tell: Tell) -> Result<()> {
         let mut stall = StallLimit::new(&self.place.store, limit);
-        while !self.is_gone() {
+        while !is_done() {
             if stall.is_over(tell) {
                 return Err(self.not_released(limit));
             }
@@ -98,17 +110,20 @@ impl RunningDaemon {
     }
 
     /// Has it let go of its mount, once `next` has shown that it could serve. Returns its connection, and its supervisor if that
-    /// stands by. After an error the daemon goes on.
+    /// stands by. After an error the daemon goes on. With `bounds_wait`, the daemon may still be closing the store afterwards.
     pub(super) fn take_over(
         self,
         mut next: Command,
+        bounds_wait: bool,
         tell: Tell,
     ) -> Result<(Connection, Option<Predecessor>)> {
         let at = self.place.mountpoint.display().to_string();
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
         let predecessor = self.claim().map_err(stays)?;
         trial::ask(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
-        self.dismiss().and_then(|()| self.wait_for_end(LETTING_GO_WAIT, tell)).map_err(stays)?;
+        self.dismiss().map_err(stays)?;
+        let is_free = || if bounds_wait { self.has_let_go() } else { self.is_gone() };
+        self.wait_until(is_free, LETTING_GO_WAIT, tell).map_err(stays)?;
         // From here on nobody else serves it.
         let is_handed_over = self.can_hand_over();
         let predecessor = predecessor.map(Predecessor::displace).transpose()?.flatten();
@@ -131,15 +146,25 @@ pub(crate) fn find(
     mountpoint: PathBuf,
     tenant: Option<&Tenant>,
     is_wanted: bool,
+    tell: Tell,
 ) -> Result<Option<RunningDaemon>> {
     let ours = mountinfo::at(&mountpoint)?.filter(|mount| mount.is_of(&store));
     let Some(number) = ours.map(|mount| mount.device.1) else { return Ok(None) };
-    let mut daemons = other_process::pids()
-        .filter_map(|pid| Some((pid, handed_to(pid).filter(|h| h.connection() == number)?)));
     // Any user can fake a command line. And the kernel reuses an unmounted connection's number while that daemon still closes its store.
     let is_ours =
         |pid| process::is_of_root(pid) && command_line(pid).get(2).is_some_and(|word| *word == store);
-    let Some((pid, handed)) = daemons.find(|(pid, _)| is_ours(*pid)) else { return Ok(None) };
+    let has_interim =
+        other_process::pids().any(|pid| launch::option_of(pid, launch::INTERIM).is_some() && is_ours(pid));
+    let mut daemons = other_process::pids()
+        .filter_map(|pid| Some((pid, handed_to(pid).filter(|h| h.connection() == number)?)));
+    let Some((pid, handed)) = daemons.find(|(pid, _)| is_ours(*pid)) else {
+        if is_wanted && has_interim {
+            // The supervisor is about to start the next daemon.
+            std::thread::sleep(LOOK_PAUSE);
+            return find(store, mountpoint, tenant, is_wanted, tell);
+        }
+        return Ok(None);
+    };
     let supervisor = supervisor_of(pid, &handed);
     if supervisor.is_some() && !is_wanted {
         return Ok(None);
@@ -153,6 +178,10 @@ pub(crate) fn find(
     let shown = launch::option_of(pid, "--tenant=").and_then(|name| Tenant::new(name.as_bytes()).ok());
     if shown.as_ref() != tenant {
         return Err(cannot("--tenant differs, and its users would see other tenants' keys"));
+    }
+    if launch::option_of(pid, "--max-wait=").is_some() && !wait_for_start(&process, &store, tell)? {
+        std::thread::sleep(LOOK_PAUSE);
+        return find(store, mountpoint, tenant, is_wanted, tell);
     }
     let known = memory::find(pid, memory::JOURNAL)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
@@ -174,6 +203,21 @@ pub(crate) fn find(
     let device = device::clone_connection(served.as_fd())?;
     let place = MountPaths { store, mountpoint, replaced: Some(number) };
     Ok(Some(RunningDaemon { process, place, device, handed, answer, known, supervisor }))
+}
+
+/// Waits for a daemon whose mount is ready before its store is. Returns `false` if it has ended instead.
+fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: Tell) -> Result<bool> {
+    let mut stall = StallLimit::new(store, LETTING_GO_WAIT);
+    while memory::find(daemon.pid, memory::ANSWER).is_none() {
+        if daemon.has_ended(HELD_POLL) || process::is_running(daemon.pid) != Some(true) {
+            return Ok(false);
+        }
+        if stall.is_over(tell) {
+            let why = format!("its daemon (process {}) makes no progress in opening the store", daemon.pid);
+            return Err(Error::new(Kind::Busy, why));
+        }
+    }
+    Ok(true)
 }
 
 /// The pidfds of the daemon with this ID and of its supervisor, as far as they live.

@@ -2,10 +2,16 @@
 //!
 //! A daemon that dies is followed by another one, the later the more of them have died in a row. While none starts, what programs
 //! ask fails. A daemon that serves is asked to make way only for one whose program has shown that it could serve.
+//!
+//! With `--max-wait`, a daemon opens its store before it takes the connection, and releases that before it closes the store. If no
+//! daemon holds the connection for that long, an *interim* daemon serves a stand-in on it.
 
 use std::ffi::OsString;
 use std::mem::{replace, take};
 use std::time::Duration;
+
+use super::serving::{Obstacle, RETRY_PAUSE, Server, Situation, choose};
+use crate::channels::launch::Outage;
 
 /// How long to wait before the start that follows a second death in a row; each further one doubles it.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -25,22 +31,57 @@ pub(crate) struct Options {
     /// The daemon's arguments, which begin with `mount STORE MOUNTPOINT`.
     pub(crate) argv: Vec<OsString>,
     pub(crate) watchdog: Option<Duration>,
+    pub(crate) max_wait: Option<Duration>,
+    /// `--serve-without-drive`, with a drive.
+    pub(crate) may_lack_drive: bool,
+}
+
+impl Options {
+    fn has_stand_in(&self, obstacle: Obstacle) -> bool {
+        let bounds_wait = self.max_wait.is_some();
+        let situation =
+            Situation { may_lack_drive: self.may_lack_drive, bounds_wait, ..Situation::default() };
+        choose(situation, obstacle) == Server::StandIn
+    }
 }
 
 /// What happens to a supervisor.
 pub(super) enum Event {
-    /// A signal asks for an unmount.
-    Stop,
+    /// A signal asks the supervisor to end. It is repeated after [`Action::GiveBack`]. `has_heir` says that another
+    /// supervisor is taking the mount over, or may take it back.
+    Stop {
+        has_heir: bool,
+    },
     /// A signal asks for a new daemon.
     Asked,
     /// The result of [`Action::ReadMailbox`]: the options of a reload, if one waits.
     Mail(Option<Options>),
     /// The result of [`Action::TryOut`]: why the installed program could not serve, if so. It is lost if the daemon ends first.
     Tried(Option<String>),
+    /// The daemon has opened its store, and asks for the connection.
+    Opened,
+    /// The daemon has released the connection, and closes its store.
+    Released,
+    /// The daemon says why its drive cannot serve.
+    Outage(String),
+    /// The time of [`Action::SetAlarm`] has passed. The connection `is_free` unless it has ended or another supervisor claims it.
+    Alarm {
+        is_free: bool,
+    },
+    /// The interim daemon serves.
+    InterimReady {
+        has_lost_place: bool,
+    },
+    InterimEnded,
     /// The daemon can serve. If `has_lost_place`, the dead mount that it was to replace has been unmounted.
-    Ready { has_lost_place: bool },
+    Ready {
+        has_lost_place: bool,
+    },
     /// The daemon has been silent for the watchdog's limit.
-    Frozen { has_let_go: bool, waits_for_disk: bool },
+    Frozen {
+        has_let_go: bool,
+        waits_for_disk: bool,
+    },
     /// The daemon is gone.
     Ended(End),
     /// The supervisor has no daemon, and has looked around.
@@ -54,6 +95,8 @@ pub(super) struct End {
     pub(super) served: Option<Duration>,
     /// It has released the mount, or closed the store after an unmount.
     pub(super) is_in_order: bool,
+    /// A signal has made it unmount. Programs may still hold the connection, but nobody could find it.
+    pub(super) has_unmounted: bool,
     pub(super) was_killed: bool,
     /// Whether `cause` is a sentence of the daemon or the watchdog, and not just an exit status.
     pub(super) is_explained: bool,
@@ -64,6 +107,8 @@ pub(super) struct End {
 pub(super) struct Look {
     /// Another supervisor is taking the mount over, or has taken it and still runs.
     pub(super) is_claimed: bool,
+    /// This supervisor has asked for that, and so stays until it has succeeded.
+    pub(super) has_recalled: bool,
     /// Another supervisor's daemon has served the mount.
     pub(super) is_taken: bool,
     /// No namespace has the mount any more, and no program has one of its files open.
@@ -80,6 +125,14 @@ pub(super) struct Look {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Action {
     Start(Start),
+    /// Lets the daemon take the connection.
+    GiveTurn,
+    SetAlarm(Duration),
+    StartInterim(Start),
+    /// Puts the mount in its place while the interim daemon serves it, and tells all who wait.
+    AnnounceInterim,
+    /// Asks the interim daemon to release the connection.
+    DismissInterim,
     /// Puts the mount in its place, and tells all who wait that it is served.
     Announce,
     /// Has the watchdog use this limit.
@@ -95,6 +148,10 @@ pub(super) enum Action {
     Answer(Option<String>),
     /// Tells the daemon, if there is one, and the service manager that the mount is ending.
     Stop,
+    /// Has the mount served on until the heir takes it.
+    GiveBack,
+    /// Kills the daemon for this fault of its drive, on which it could not close the store.
+    LetDriveGo(String),
     /// Kills the daemon, which has done this for too long.
     Kill(&'static str),
     /// Gives the daemon the watchdog's time again.
@@ -106,6 +163,7 @@ pub(super) enum Action {
     /// Reports that the daemon has died or did not start, with the cause and the pause before the next one.
     Complain(&'static str, String, Duration),
     Wait(Duration),
+    /// Ends the interim daemon, if there is one, and then the supervisor.
     Exit(Exit),
 }
 
@@ -116,6 +174,8 @@ pub(super) struct Start {
     pub(super) applies_tenants: bool,
     /// The installed program has failed to start, so the supervisor's own is used, which has served before.
     pub(super) is_own_program: bool,
+    /// Set if the daemon is to serve a stand-in, without a look at the drive.
+    pub(super) outage: Option<Outage>,
 }
 
 /// Why a supervisor ends.
@@ -145,6 +205,34 @@ pub(super) enum Phase {
     Pausing,
 }
 
+/// Whether the daemon has the connection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) enum Turn {
+    #[default]
+    Without,
+    Asked,
+    Held,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) enum Interim {
+    #[default]
+    None,
+    /// It starts at the alarm.
+    Due,
+    Starting,
+    Serving,
+    Leaving,
+    /// It could not start, so calls wait for this daemon.
+    Impossible,
+}
+
+impl Interim {
+    pub(super) fn runs(self) -> bool {
+        matches!(self, Interim::Starting | Interim::Serving | Interim::Leaving)
+    }
+}
+
 /// How far a reload is that has no answer yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) enum Reload {
@@ -162,6 +250,10 @@ pub(super) enum Reload {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) phase: Phase,
+    pub(super) turn: Turn,
+    pub(super) interim: Interim,
+    /// Why the next daemon serves a stand-in.
+    pub(super) outage: Option<Outage>,
     /// The options in force.
     pub(super) options: Options,
     pub(super) reload: Reload,
@@ -170,6 +262,8 @@ pub(super) struct State {
     /// The mount is being taken over, and its old supervisor resumes unless the first daemon starts.
     pub(super) is_on_probation: bool,
     pub(super) is_stopping: bool,
+    /// The supervisor ends as soon as an heir has the mount.
+    pub(super) is_giving_back: bool,
     /// A signal has asked for a new daemon, and the mailbox has not been read since.
     pub(super) is_asked: bool,
     pub(super) is_trying: bool,
@@ -184,12 +278,13 @@ pub(super) struct State {
 }
 
 impl State {
-    /// The first state and action. `has_served` says that the mount is taken over from a daemon that has released it.
-    pub(super) fn begin(options: Options, has_served: bool, is_on_probation: bool) -> (State, Action) {
+    /// The first state and actions. `has_served` says that the mount is taken over from a daemon that has released it.
+    pub(super) fn begin(options: Options, has_served: bool, is_on_probation: bool) -> (State, Vec<Action>) {
         let mut state =
             State { options, has_served, is_on_probation, is_next_requested: true, ..State::default() };
-        let start = state.start(false);
-        (state, start)
+        let mut actions = vec![state.start()];
+        actions.extend(state.pass_connection());
+        (state, actions)
     }
 
     pub(super) fn has_daemon(&self) -> bool {
@@ -198,17 +293,37 @@ impl State {
 
     /// Advances the state by one event, and returns the actions in their order.
     pub(super) fn step(&mut self, event: Event) -> Vec<Action> {
-        self.is_stopping |= matches!(event, Event::Stop | Event::Ready { has_lost_place: true });
         self.is_asked |= matches!(event, Event::Asked);
         let mut actions = match event {
-            Event::Stop | Event::Ready { has_lost_place: true } => vec![Action::Stop],
+            Event::Stop { has_heir } => self.stop(has_heir),
+            Event::Ready { has_lost_place: true } => self.stop(false),
+            Event::Opened => {
+                self.turn = Turn::Asked;
+                Vec::new()
+            }
+            Event::Released => {
+                self.turn = Turn::Without;
+                Vec::new()
+            }
+            Event::Outage(cause) => self.lose_drive(cause),
+            Event::Alarm { is_free } => self.start_interim(is_free),
+            Event::InterimReady { has_lost_place } => self.serve_interim(has_lost_place),
+            Event::InterimEnded => {
+                self.interim =
+                    if self.interim == Interim::Starting { Interim::Impossible } else { Interim::None };
+                Vec::new()
+            }
             Event::Asked => Vec::new(),
             Event::Mail(options) => self.take_request(options),
             Event::Tried(refusal) => self.end_trial(refusal),
+            // The daemon has been asked to release the mount again.
+            Event::Ready { .. } if self.is_on_probation && self.is_stopping => Vec::new(),
             Event::Ready { .. } => self.serve(),
             Event::Frozen { has_let_go, waits_for_disk } => match self.phase {
-                Phase::Serving if !has_let_go => vec![Action::Kill("not answered")],
-                _ if waits_for_disk => vec![Action::Spare],
+                Phase::Serving if self.turn == Turn::Held && !has_let_go => {
+                    vec![Action::Kill("not answered")]
+                }
+                _ if waits_for_disk || self.turn == Turn::Asked => vec![Action::Spare],
                 _ => vec![Action::Kill("made no progress")],
             },
             Event::Ended(end) => self.lose_daemon(end),
@@ -218,7 +333,102 @@ impl State {
         if matches!(self.phase, Phase::Serving | Phase::Pausing) && take(&mut self.is_asked) {
             actions.extend(self.answer_failure().into_iter().chain([Action::ReadMailbox]));
         }
+        actions.extend(self.pass_connection());
         actions
+    }
+
+    fn stop(&mut self, has_heir: bool) -> Vec<Action> {
+        if self.is_on_probation {
+            self.is_stopping = true;
+            // This signal ends a daemon that does not serve yet, and never makes one unmount.
+            return vec![Action::HandOver];
+        }
+        if has_heir && !self.is_stopping {
+            self.is_giving_back = true;
+            return vec![Action::GiveBack];
+        }
+        self.is_stopping = true;
+        vec![Action::Stop]
+    }
+
+    fn lose_drive(&mut self, cause: String) -> Vec<Action> {
+        self.outage = Some(Outage { cause: cause.clone(), pause: Duration::ZERO });
+        vec![Action::LetDriveGo(cause)]
+    }
+
+    /// The options of the daemon that is starting, or else of the next one.
+    fn next_options(&self) -> &Options {
+        match &self.reload {
+            Reload::Proposed(options) | Reload::Starting(options) => options,
+            _ => &self.options,
+        }
+    }
+
+    /// Takes the next step in passing the connection between the daemon and the interim daemon.
+    fn pass_connection(&mut self) -> Option<Action> {
+        let is_unserved = self.turn == Turn::Without && !self.is_stopping && !self.has_given_up();
+        let needs_interim = is_unserved && self.next_options().has_stand_in(Obstacle::Opening);
+        match (self.interim, needs_interim) {
+            (Interim::None, true) => {
+                self.interim = Interim::Due;
+                return self.next_options().max_wait.map(Action::SetAlarm);
+            }
+            (Interim::Serving, false) => {
+                self.interim = Interim::Leaving;
+                return Some(Action::DismissInterim);
+            }
+            (Interim::Due | Interim::Impossible, false) => self.interim = Interim::None,
+            _ => {}
+        }
+        if self.turn != Turn::Asked || self.interim.runs() || self.is_stopping {
+            return None;
+        }
+        self.turn = Turn::Held;
+        Some(Action::GiveTurn)
+    }
+
+    fn start_interim(&mut self, is_free: bool) -> Vec<Action> {
+        if !is_free {
+            self.interim = Interim::Impossible;
+            return Vec::new();
+        }
+        self.interim = Interim::Starting;
+        // The tenants file of a reload counts only once its daemon has applied it.
+        let start = Start {
+            options: self.next_options().clone(),
+            applies_tenants: !self.has_served,
+            is_own_program: self.distrusts_program(),
+            outage: None,
+        };
+        vec![Action::StartInterim(start)]
+    }
+
+    fn serve_interim(&mut self, has_lost_place: bool) -> Vec<Action> {
+        self.interim = Interim::Serving;
+        if has_lost_place {
+            return self.stop(false);
+        }
+        // A take-over counts only once the store is open, so that the old supervisor stays until then.
+        if self.is_on_probation || self.is_stopping {
+            return Vec::new();
+        }
+        self.has_served = true;
+        vec![Action::AnnounceInterim]
+    }
+
+    /// Whether so many starts have failed that no program is left waiting for the store.
+    fn is_out_of_patience(&self) -> bool {
+        self.failed_starts >= PATIENT_STARTS + self.excused_starts
+    }
+
+    /// Whether that has ended the connection. A mount that may lack its drive first tries a stand-in, with each program.
+    fn has_given_up(&self) -> bool {
+        let of_stand_ins = if self.options.has_stand_in(Obstacle::Refused) { PATIENT_STARTS } else { 0 };
+        self.failed_starts >= PATIENT_STARTS + self.excused_starts + of_stand_ins
+    }
+
+    fn distrusts_program(&self) -> bool {
+        !self.failed_starts.is_multiple_of(2)
     }
 
     fn take_request(&mut self, options: Option<Options>) -> Vec<Action> {
@@ -258,6 +468,8 @@ impl State {
     }
 
     fn lose_daemon(&mut self, end: End) -> Vec<Action> {
+        self.turn = Turn::Without;
+        self.is_stopping |= end.has_unmounted;
         if self.is_on_probation {
             return vec![Action::Exit(Exit::GivenBack(end.cause))];
         }
@@ -282,8 +494,13 @@ impl State {
     }
 
     fn go_on(&mut self, look: &Look) -> Vec<Action> {
+        // The interim daemon may be answering the kernel's first message, which the next daemon must know of.
+        if self.interim == Interim::Starting {
+            return vec![Action::Wait(LOOK_PAUSE)];
+        }
         let is_over = self.is_stopping || self.has_served && look.is_unmounted;
-        let is_taken = look.is_taken || look.is_claimed && self.is_stopping;
+        let is_taken = look.is_taken
+            || look.is_claimed && (self.is_stopping || self.is_giving_back && !look.has_recalled);
         vec![match self.phase.clone() {
             Phase::Ended(_) | Phase::StandingBy(_) if is_taken => Action::Exit(Exit::TakenOver),
             Phase::Ended(end) | Phase::StandingBy(end) if look.is_claimed => {
@@ -295,12 +512,12 @@ impl State {
                 Action::Resume
             }
             _ if is_over || look.has_lost_place => Action::Exit(Exit::Over { unmounts: self.is_stopping }),
-            Phase::Ended(end) if !self.has_served => {
+            Phase::Ended(end) if !self.has_served && self.outage.is_none() => {
                 let what = if end.is_explained { "" } else { "the daemon died: " };
                 Action::Exit(Exit::NotMounted(format!("{what}{}", end.cause)))
             }
             Phase::Ended(end) => return self.pause(end),
-            _ if look.is_due => self.start(look.is_awaited),
+            _ if look.is_due => self.start_if_free(look.is_awaited),
             _ => return Vec::new(),
         }]
     }
@@ -308,27 +525,50 @@ impl State {
     fn pause(&mut self, end: End) -> Vec<Action> {
         self.phase = Phase::Pausing;
         self.deaths = match end.served {
-            Some(_) if end.is_in_order => 0,
+            Some(_) if end.is_in_order || self.outage.is_some() => 0,
             Some(served) if served >= SERVED_WELL => 1,
             _ => self.deaths.saturating_add(1),
         };
         let (pause, what) = (pause_after(self.deaths), end.served.map_or("did not start", |_| "died"));
+        if self.is_out_of_patience() {
+            let cause = format!("the daemon does not start: {}", end.cause);
+            self.outage.get_or_insert(Outage { cause, pause: RETRY_PAUSE });
+        }
         let complaint = (self.deaths > 0).then_some(Action::Complain(what, end.cause, pause));
-        // No program is left waiting for a daemon that does not start.
-        let reconnect =
-            (self.failed_starts >= PATIENT_STARTS + self.excused_starts).then_some(Action::Reconnect);
+        let reconnect = self.has_given_up().then_some(Action::Reconnect);
         complaint.into_iter().chain(reconnect).chain([Action::Wait(pause)]).collect()
     }
 
-    /// A reload whose command no longer waits is void.
-    fn start(&mut self, is_awaited: bool) -> Action {
+    /// Starts the next daemon, unless that would take the connection from an interim daemon.
+    fn start_if_free(&mut self, is_awaited: bool) -> Action {
+        // A reload whose command no longer waits is void.
+        if matches!(self.reload, Reload::Proposed(_)) && !is_awaited {
+            self.reload = Reload::None;
+            self.is_next_requested = false;
+        }
+        if self.interim.runs() && self.next_options().max_wait.is_none() {
+            return Action::Wait(LOOK_PAUSE);
+        }
+        self.start()
+    }
+
+    fn start(&mut self) -> Action {
+        let options = self.next_options().clone();
+        let is_reload = matches!(self.reload, Reload::Proposed(_));
+        if is_reload {
+            self.reload = Reload::Starting(options.clone());
+        }
         self.phase = Phase::Starting;
-        let (options, is_own_program) = (self.options.clone(), !self.failed_starts.is_multiple_of(2));
-        let usual = Start { options, applies_tenants: take(&mut self.is_next_requested), is_own_program };
-        let Reload::Proposed(options) = self.reload.clone() else { return Action::Start(usual) };
-        self.reload = if is_awaited { Reload::Starting(options.clone()) } else { Reload::None };
-        let of_reload = Start { options, applies_tenants: true, is_own_program: false };
-        Action::Start(if is_awaited { of_reload } else { Start { applies_tenants: false, ..usual } })
+        self.turn = if options.max_wait.is_some() { Turn::Without } else { Turn::Held };
+        if self.interim == Interim::Impossible {
+            self.interim = Interim::None;
+        }
+        Action::Start(Start {
+            applies_tenants: take(&mut self.is_next_requested) || is_reload,
+            is_own_program: self.distrusts_program() && !is_reload,
+            outage: self.outage.take().filter(|_| options.has_stand_in(Obstacle::Drive)),
+            options,
+        })
     }
 }
 

@@ -1,10 +1,12 @@
 //! The daemon's side of supervision.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::place::MountPaths;
+use crate::channels::memory;
 use crate::channels::pipe::dev_null;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{ConnectionInfo, Takeover};
@@ -24,10 +26,31 @@ pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Resu
     Ok(handed.take_at(kept, Some(mountpoint))?.continuing(is_mounted))
 }
 
+/// A file that the supervisor of this daemon keeps in memory. An older supervisor may not have it.
+pub(crate) fn file_of_supervisor(name: &str) -> Option<File> {
+    memory::find(std::os::unix::process::parent_id(), name)
+}
+
+/// Whether the supervisor is known to run on, so that a signal to stop has come from somebody else.
+pub(crate) fn supervisor_runs_on() -> bool {
+    file_of_supervisor(memory::STOPPING)
+        .and_then(|file| file.metadata().ok())
+        .is_some_and(|meta| meta.len() == 0)
+}
+
 /// The supervisor of this daemon.
 pub(crate) fn supervisor() -> Result<OtherProcess> {
     OtherProcess::open(std::os::unix::process::parent_id())
         .ok_or_else(|| Error::new(Kind::NotFound, "cannot watch the supervisor process"))
+}
+
+/// Ends an interim daemon when its supervisor dies, since no store would follow it.
+pub(crate) fn end_with_supervisor() -> Result<()> {
+    let watched = supervisor()?;
+    spawn("fencefs-parent", move || {
+        while !watched.has_ended(Duration::MAX) {}
+        std::process::exit(1);
+    })
 }
 
 /// Says, in the log and in the status, when the supervisor of this daemon dies.

@@ -8,8 +8,9 @@
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -17,122 +18,113 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::child::{self, Report};
-use super::place::MountPaths;
+use super::child::{Child, Report};
+use super::give_back::GiveBack;
 use super::running_daemon::RunningDaemon;
-use super::service::Service;
-use super::state::{Action, End, Event, Exit, LOOK_PAUSE, Look, Options, Start, State};
+use super::setup::Setup;
+use super::state::{Action, End, Event, Exit, Interim, LOOK_PAUSE, Look, Options, Start, State, Turn};
+use super::trial;
 use super::watchdog::{Expect, Watchdog};
-use super::{service, trial};
 use crate::channels::mailbox::{Answer, Mailbox};
 use crate::channels::offer::{Offer, Predecessor};
 use crate::channels::pipe::Line;
 use crate::channels::stand_in::StandInDir;
 use crate::channels::{launch, lock_file, memory, signals, threads};
-use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Connection;
+use crate::fuse::{Connection, Incarnation};
 use crate::os::device::Inherited;
 use crate::os::mountinfo;
-use crate::os::other_process::{OWN_PROGRAM, OtherProcess, ending};
+use crate::os::other_process::ending;
 use crate::sync::spawn;
 
-/// What the mount command gives a supervisor.
-pub(crate) struct Setup<'a> {
-    pub(crate) audience: &'a dyn Audience,
-    pub(crate) service: Arc<Service>,
-    pub(crate) place: MountPaths,
-    pub(crate) settings: MountSettings,
-    /// The path by which this program was started. When that file is replaced, the next daemon is of the new one.
-    pub(crate) program: PathBuf,
-    /// Sorts the arguments of a mount or reload into the daemon's and the supervisor's.
-    pub(crate) options_of: fn(&[OsString]) -> Options,
-    pub(crate) in_background: bool,
-    /// After a take-over, the process stays until it is stopped or its successor ends. A container that exits would be
-    /// restarted, and take the mount back.
-    pub(crate) lingers: bool,
-    /// The descriptors that the process inherited, until the first daemon has read what it was to.
-    pub(crate) inherited: Option<Inherited>,
-}
-
-/// Those who wait for a mount.
-pub(crate) trait Audience {
-    /// A long step of a daemon has reached `count`.
-    fn progress(&self, phase: &str, count: u64);
-    /// A daemon has begun to serve.
-    fn live(&self, mountpoint: &Path) -> Result<()>;
-}
+/// How long an interim daemon may take to start, or to release the connection. The latter waits up to 10 s for open files.
+const INTERIM_WAIT: Duration = Duration::from_secs(20);
 
 /// What other threads tell the supervisor.
 enum Input {
     Stop,
     Asked,
-    Daemon(Report),
+    /// The report of the child with this ID.
+    Child(u32, Report),
     /// The result of a trial that began while the daemon with this ID served.
     Tried(Option<u32>, Result<()>),
     Frozen,
-}
-
-/// The daemon that runs, or the last one.
-#[derive(Default)]
-struct Daemon {
-    /// `None` once it is gone.
-    process: Option<OtherProcess>,
-    live_since: Option<Instant>,
-    /// Why it does not start, or why it is killed.
-    refusal: Option<String>,
-    status: Option<ExitStatus>,
 }
 
 struct Supervisor<'a> {
     setup: Setup<'a>,
     state: State,
     connection: Connection,
-    daemon: Daemon,
+    daemon: Option<Child>,
+    incarnation: Incarnation,
+    /// The exit status of the last daemon.
+    last_status: Option<ExitStatus>,
+    interim: Option<Child>,
     mailbox: Mailbox,
     offer: Offer,
+    stopping: File,
     /// The supervisor from which the mount was taken over, and which watches this claim.
     predecessor: Option<Predecessor>,
-    /// The stand-in store of the last daemon that has served, if that had no drive. It is kept for the next daemon.
+    give_back: GiveBack,
+    /// The stand-in that has served last, unless the store has served since. It is kept for the next daemon.
     stand_in: Option<StandInDir>,
+    /// The store has served this mount, and its drive has not been away since.
+    continues_mount: bool,
     watchdog: Arc<Watchdog>,
     tell: Sender<Input>,
-    /// The end of the last [`Action::Wait`].
+    /// The ends of the last [`Action::Wait`] and [`Action::SetAlarm`].
     due: Instant,
+    alarm: Instant,
+    /// When [`Event::Stop`] is repeated.
+    next_stop: Option<Instant>,
 }
 
 /// Mounts with the arguments `argv`, or takes the mount of `running` over. Keeps it alive until somebody unmounts it.
 pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDaemon>) -> Result<()> {
-    let (mut caught, (tell, inputs)) = (signals::catch(&[signals::HAND_OVER])?, channel());
-    let (sender, in_background) = (tell.clone(), setup.in_background);
-    let send =
-        move |got| drop(sender.send(if got == signals::HAND_OVER { Input::Asked } else { Input::Stop }));
-    spawn("signals", move || signals::received(&mut caught, in_background).for_each(send))?;
-    let (options, has_served) = ((setup.options_of)(argv), running.is_some());
-    let watchdog = setup.watchdog(options.watchdog, tell.clone())?;
-    let (mailbox, offer, _no_limit) = (Mailbox::new()?, Offer::new()?, memory::keep(memory::NO_LIMIT, &[])?);
+    let (tell, inputs) = channel();
+    forward_signals(tell.clone(), setup.in_background)?;
+    let options = (setup.options_of)(argv);
+    let watchdog = start_watchdog(&setup, options.watchdog, tell.clone())?;
+    let mailbox = Mailbox::new()?;
+    let offer = Offer::new()?;
+    let stopping = memory::keep(memory::STOPPING, &[])?;
+    let _no_limit = memory::keep(memory::NO_LIMIT, &[])?;
+    let running_pid = running.as_ref().map(|running| running.process.pid);
+    let stand_in = running_pid.and_then(StandInDir::of);
+    let _outline = match running_pid.and_then(|pid| memory::find(pid, memory::OUTLINE)) {
+        Some(inherited) => inherited,
+        None => memory::keep(memory::OUTLINE, &[])?,
+    };
     let on_progress = &mut |phase: &str, count| setup.audience.progress(phase, count);
-    let stand_in = running.as_ref().and_then(|running| StandInDir::of(running.process.pid));
     let (connection, predecessor) = match running {
-        Some(running) => running.take_over(setup.command(&options, false), on_progress)?,
+        Some(running) => {
+            running.take_over(setup.command(&options, false), options.max_wait.is_some(), on_progress)?
+        }
         None => (Connection::new(&setup.place.store, &setup.settings)?, None),
     };
-    let (state, start) = State::begin(options, has_served, predecessor.is_some());
-    let (daemon, due) = (Daemon::default(), Instant::now());
+    let (state, first_actions) = State::begin(options, running_pid.is_some(), predecessor.is_some());
     let mut supervisor = Supervisor {
+        continues_mount: setup.place.replaced.is_some() && stand_in.is_none(),
         setup,
         state,
         connection,
-        daemon,
+        daemon: None,
+        incarnation: Incarnation::default(),
+        last_status: None,
+        interim: None,
         mailbox,
         offer,
+        stopping,
         predecessor,
+        give_back: GiveBack::default(),
         stand_in,
         watchdog,
         tell,
-        due,
+        due: Instant::now(),
+        alarm: Instant::now(),
+        next_stop: None,
     };
-    let mut todo = VecDeque::from([start]);
+    let mut todo = VecDeque::from(first_actions);
     loop {
         let event = match todo.pop_front() {
             Some(Action::Exit(exit)) => return supervisor.exit(exit, &inputs),
@@ -143,75 +135,191 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
     }
 }
 
-impl Setup<'_> {
-    fn watchdog(&self, limit: Option<Duration>, tell: Sender<Input>) -> Result<Arc<Watchdog>> {
-        let on_frozen = move || drop(tell.send(Input::Frozen));
-        Watchdog::start(self.place.mountpoint.clone(), limit, Arc::clone(&self.service), on_frozen)
-    }
+fn forward_signals(tell: Sender<Input>, in_background: bool) -> Result<()> {
+    let mut caught = signals::catch(&[signals::HAND_OVER])?;
+    spawn("signals", move || {
+        for signal in signals::received(&mut caught, in_background) {
+            drop(tell.send(if signal == signals::HAND_OVER { Input::Asked } else { Input::Stop }));
+        }
+    })
+}
 
-    /// The command of a daemon, with paths that mean the same from everywhere.
-    fn command(&self, options: &Options, is_own_program: bool) -> Command {
-        let program = if is_own_program { Path::new(OWN_PROGRAM) } else { &self.program };
-        let mut command = service::without_manager(program);
-        command.arg0(&self.program).arg("mount").args([&self.place.store, &self.place.mountpoint]);
-        command.args(options.argv.iter().skip(3)).args((!self.in_background).then_some(launch::KEEP_STDERR));
-        command
-    }
+fn start_watchdog(setup: &Setup<'_>, limit: Option<Duration>, tell: Sender<Input>) -> Result<Arc<Watchdog>> {
+    let on_frozen = move || drop(tell.send(Input::Frozen));
+    Watchdog::start(setup.place.mountpoint.clone(), limit, Arc::clone(&setup.service), on_frozen)
+}
+
+fn pid_of(child: Option<&Child>) -> Option<u32> {
+    child.map(|child| child.process.pid)
+}
+
+/// The times that a supervisor waits for.
+enum Timer {
+    Look,
+    Alarm,
+    Stop,
+    Daemon,
+    Interim,
 }
 
 impl Supervisor<'_> {
-    /// Waits for an input. Returns `None` for one that needs no decision.
+    /// Waits for an input or a timer. Returns `None` for one that needs no decision.
     fn next_event(&mut self, inputs: &Receiver<Input>) -> Result<Option<Event>> {
-        let pause = self.due.saturating_duration_since(Instant::now()).min(LOOK_PAUSE);
-        let input = inputs.recv_timeout(if self.state.has_daemon() { Duration::MAX } else { pause });
-        let pid = self.daemon.process.as_ref().map(|process| process.pid);
-        match input {
-            Ok(Input::Daemon(Report::Said(Line::Progress { phase, count }))) => {
+        let timer = self.next_timer();
+        let wait =
+            timer.as_ref().map_or(Duration::MAX, |(at, _)| at.saturating_duration_since(Instant::now()));
+        match (inputs.recv_timeout(wait), timer) {
+            (Ok(input), _) => self.hear(input),
+            (Err(_), Some((_, timer))) => self.ring(&timer),
+            (Err(_), None) => Ok(None),
+        }
+    }
+
+    fn next_timer(&self) -> Option<(Instant, Timer)> {
+        let next_look = self.due.min(Instant::now() + LOOK_PAUSE);
+        let timers = [
+            ((!self.state.has_daemon()).then_some(next_look), Timer::Look),
+            ((self.state.interim == Interim::Due).then_some(self.alarm), Timer::Alarm),
+            (self.next_stop, Timer::Stop),
+            (self.daemon.as_ref().and_then(|daemon| daemon.deadline), Timer::Daemon),
+            (self.interim.as_ref().and_then(|interim| interim.deadline), Timer::Interim),
+        ];
+        timers.into_iter().filter_map(|(at, timer)| Some((at?, timer))).min_by_key(|(at, _)| *at)
+    }
+
+    fn ring(&mut self, timer: &Timer) -> Result<Option<Event>> {
+        Ok(Some(match (timer, &mut self.interim) {
+            (Timer::Look, _) => Event::Looked(self.look()?),
+            (Timer::Alarm, _) => {
+                let is_ours = self.connection.is_alive() && !self.offer.is_taken()?;
+                Event::Alarm { is_free: is_ours && self.offer.withhold()? }
+            }
+            (Timer::Stop, _) => self.stop_event()?,
+            (Timer::Daemon, _) => self.end_daemon(None, None)?,
+            (Timer::Interim, Some(interim)) if !interim.is_killed => {
+                interim.kill(format!("it has not answered for {INTERIM_WAIT:?}"), true);
+                return Ok(None);
+            }
+            (Timer::Interim, _) => self.end_interim(None)?,
+        }))
+    }
+
+    fn hear(&mut self, input: Input) -> Result<Option<Event>> {
+        let daemon = pid_of(self.daemon.as_ref());
+        Ok(Some(match input {
+            Input::Child(pid, report) if Some(pid) == daemon => return self.hear_daemon(report),
+            Input::Child(pid, report) if Some(pid) == pid_of(self.interim.as_ref()) => {
+                return self.hear_interim(report);
+            }
+            Input::Asked => Event::Asked,
+            Input::Stop => self.stop_event()?,
+            Input::Tried(during, found) if during == daemon => {
+                let found = found.and_then(|()| self.setup.place.refuse_mounts_inside());
+                Event::Tried(found.err().map(|e| e.to_string()))
+            }
+            Input::Frozen if self.watchdog.is_frozen() => {
+                let waits_for_disk = daemon.is_some_and(threads::wait_for_disk);
+                Event::Frozen { has_let_go: self.connection.was_let_go(), waits_for_disk }
+            }
+            Input::Child(..) | Input::Tried(..) | Input::Frozen => return Ok(None),
+        }))
+    }
+
+    fn hear_daemon(&mut self, report: Report) -> Result<Option<Event>> {
+        let Some(daemon) = &mut self.daemon else { return Ok(None) };
+        match report {
+            Report::Said(Line::Progress { phase, count }) => {
                 self.watchdog.note_progress();
                 self.setup.audience.progress(&phase, count);
             }
-            Ok(Input::Daemon(Report::Said(Line::Answer(answer)))) => self.connection.note_answer(answer),
-            Ok(Input::Daemon(Report::Said(Line::Failed(sentence)))) => self.daemon.refusal = Some(sentence),
-            Ok(Input::Daemon(Report::Said(Line::Ready))) => {
-                self.daemon.live_since = Some(Instant::now());
-                self.stand_in = pid.and_then(StandInDir::of);
+            Report::Said(Line::Answer(answer)) => self.connection.note_answer(answer),
+            Report::Said(Line::Failed(sentence)) => daemon.refusal = Some(sentence),
+            Report::Said(Line::Opened) => return Ok(Some(Event::Opened)),
+            Report::Said(Line::Ready) => {
+                daemon.live_since = Some(Instant::now());
+                self.stand_in = StandInDir::of(daemon.process.pid);
+                self.continues_mount = self.stand_in.is_none();
                 return Ok(Some(Event::Ready { has_lost_place: self.has_lost_place()? }));
             }
-            Ok(Input::Daemon(Report::Ended(status))) => return Ok(Some(self.end_daemon(status))),
-            Ok(Input::Asked) => return Ok(Some(Event::Asked)),
-            Ok(Input::Stop) => return Ok(Some(Event::Stop)),
-            Ok(Input::Tried(during, found)) if during == pid => {
-                let found = found.and_then(|()| self.setup.place.refuse_mounts_inside());
-                return Ok(Some(Event::Tried(found.err().map(|e| e.to_string()))));
+            Report::Said(Line::Released) => {
+                self.watchdog.expect(Expect::Progress { failed_starts: 0 });
+                return Ok(Some(Event::Released));
             }
-            Ok(Input::Frozen) if self.watchdog.is_frozen() => {
-                let waits_for_disk = pid.is_some_and(threads::wait_for_disk);
-                return Ok(Some(Event::Frozen { has_let_go: self.connection.was_let_go(), waits_for_disk }));
-            }
-            Ok(Input::Tried(..) | Input::Frozen) => {}
-            Err(_) => return self.look().map(|look| Some(Event::Looked(look))),
+            Report::Said(Line::Outage(cause)) => return Ok(Some(Event::Outage(cause))),
+            Report::Ended(status) => return self.end_daemon(status, None).map(Some),
         }
         Ok(None)
     }
 
-    fn end_daemon(&mut self, status: Option<ExitStatus>) -> Event {
+    fn hear_interim(&mut self, report: Report) -> Result<Option<Event>> {
+        let Some(interim) = &mut self.interim else { return Ok(None) };
+        match report {
+            Report::Said(Line::Answer(answer)) => self.connection.note_answer(answer),
+            Report::Said(Line::Failed(sentence)) => interim.refusal = Some(sentence),
+            Report::Said(Line::Ready) if !interim.is_killed => {
+                interim.deadline = None;
+                self.stand_in = StandInDir::of(interim.process.pid);
+                return Ok(Some(Event::InterimReady { has_lost_place: self.has_lost_place()? }));
+            }
+            Report::Said(_) => {}
+            Report::Ended(status) => {
+                return self.end_interim(status.filter(|status| !status.success()).map(ending)).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    fn stop_event(&mut self) -> Result<Event> {
+        self.next_stop = None;
+        let may_return = self.predecessor.as_ref().is_some_and(|it| self.give_back.may_come(it));
+        Ok(Event::Stop { has_heir: may_return || self.is_claimed()? })
+    }
+
+    /// The offer is withheld while an interim daemon runs.
+    fn is_claimed(&self) -> Result<bool> {
+        Ok(self.interim.is_none() && self.offer.is_claimed()?)
+    }
+
+    /// `failure` says why the daemon could not be started.
+    fn end_daemon(&mut self, status: Option<ExitStatus>, failure: Option<String>) -> Result<Event> {
         self.watchdog.expect(Expect::Nothing);
-        let Daemon { live_since, refusal, .. } =
-            std::mem::replace(&mut self.daemon, Daemon { status, ..Daemon::default() });
-        Event::Ended(End {
-            served: live_since.map(|since| since.elapsed()),
-            is_in_order: status.map_or_else(|| self.connection.was_let_go(), |status| status.success()),
+        self.last_status = status;
+        let daemon = self.daemon.take();
+        let served = daemon.as_ref().and_then(|daemon| daemon.live_since).map(|since| since.elapsed());
+        let refusal = daemon.and_then(|daemon| daemon.refusal).or(failure);
+        let has_let_go = self.state.turn != Turn::Held || self.connection.was_let_go();
+        let is_in_order = status.map_or(has_let_go, |status| status.success());
+        let place = &self.setup.place;
+        let is_in_place =
+            mountinfo::read()?.iter().any(|m| place.is_replaced(m) && m.mountpoint == place.mountpoint);
+        Ok(Event::Ended(End {
+            served,
+            is_in_order,
+            has_unmounted: served.is_some()
+                && is_in_order
+                && !has_let_go
+                && !is_in_place
+                && self.connection.is_alive(),
             was_killed: status.is_some_and(|status| status.signal() == Some(libc::SIGKILL)),
             is_explained: refusal.is_some(),
             cause: refusal.or(status.map(ending)).unwrap_or_else(|| "it is blocked in the kernel".to_owned()),
-        })
+        }))
+    }
+
+    fn end_interim(&mut self, failure: Option<String>) -> Result<Event> {
+        if let Some(why) = self.interim.take().and_then(|interim| interim.refusal).or(failure) {
+            log::error!("the stand-in's daemon has failed, so calls may wait for the store: {why}");
+        }
+        self.offer.renew()?;
+        Ok(Event::InterimEnded)
     }
 
     fn look(&self) -> Result<Look> {
         let is_listed = mountinfo::read()?.iter().any(|mount| self.setup.place.is_replaced(mount));
         Ok(Look {
             // A successor confirms before it releases its claim, so the claim is read first.
-            is_claimed: self.offer.is_claimed()?,
+            is_claimed: self.is_claimed()?,
+            has_recalled: self.give_back.has_recalled(),
             is_taken: self.offer.is_taken()?,
             is_unmounted: !is_listed && !self.connection.is_alive(),
             has_lost_place: !self.state.is_stopping && self.has_lost_place()?,
@@ -228,12 +336,25 @@ impl Supervisor<'_> {
     fn carry_out(&mut self, action: Action) -> Result<Option<Event>> {
         match action {
             Action::Start(start) => return self.start(&start),
+            Action::GiveTurn => self.give_turn(),
+            Action::SetAlarm(wait) => self.alarm = Instant::now() + wait,
+            Action::StartInterim(start) => return self.start_interim(start),
+            Action::AnnounceInterim => {
+                self.attach()?;
+                self.setup.audience.live(&self.setup.place.mountpoint)?;
+            }
+            Action::DismissInterim => self.dismiss_interim(),
             Action::Announce => self.announce()?,
-            Action::Watch(limit) => self.watchdog = self.setup.watchdog(limit, self.tell.clone())?,
+            Action::Watch(limit) => match start_watchdog(&self.setup, limit, self.tell.clone()) {
+                Ok(watchdog) => self.watchdog = watchdog,
+                Err(e) => log::error!("the watchdog keeps its old limit: {e}"),
+            },
             Action::ReadMailbox => {
                 return Ok(Some(Event::Mail(self.mailbox.take()?.as_deref().map(self.setup.options_of))));
             }
-            Action::TryOut(options) => self.try_out(&options)?,
+            Action::TryOut(options) => {
+                return Ok(self.try_out(&options).err().map(|e| Event::Tried(Some(e.to_string()))));
+            }
             Action::HandOver => self.signal(signals::HAND_OVER),
             Action::Decline(why) => {
                 log::error!("the mount is not handed on: {why}");
@@ -245,14 +366,23 @@ impl Supervisor<'_> {
             }
             Action::Stop => {
                 self.setup.service.stopping();
+                self.stopping.write_all(b"1").map_err(|e| Error::os("cannot tell the daemon to stop", e))?;
                 self.signal(signals::STOP);
+            }
+            Action::GiveBack => {
+                self.next_stop = Some(Instant::now() + 2 * LOOK_PAUSE);
+                if let Some(predecessor) = &self.predecessor
+                    && !self.is_claimed()?
+                {
+                    self.give_back.recall(predecessor)?;
+                }
+            }
+            Action::LetDriveGo(cause) => {
+                self.kill(format!("the daemon is ended to release its drive: {cause}"), true)
             }
             Action::Kill(what) => {
                 let why = format!("the daemon has {what} for {:.0?} and is killed", self.watchdog.silence());
-                log::error!("{why}");
-                self.daemon.refusal.get_or_insert(why);
-                self.watchdog.expect(Expect::Nothing);
-                self.signal(Signal::KILL);
+                self.kill(why, self.state.options.may_lack_drive);
             }
             Action::Spare => self.watchdog.note_progress(),
             Action::Resume => {
@@ -280,27 +410,26 @@ impl Supervisor<'_> {
         if self.state.has_served && self.state.deaths == 0 {
             log::info!("the daemon has released the mount; a new daemon takes it over");
         }
+        let waits_for_turn = start.options.max_wait.is_some();
         let handed = loop {
-            if let Some(handed) = self.connection.hand() {
+            let handed =
+                if waits_for_turn { self.connection.hand_after_interim() } else { self.connection.hand() };
+            if let Some(handed) = handed {
                 break handed;
             }
             let cost = "programs must reopen their files";
             log::warn!("the mount cannot be handed over, so it is replaced by a new one: {cost}");
             self.reconnect()?;
         };
-        let (mut command, tell) =
-            (self.setup.command(&start.options, start.is_own_program), self.tell.clone());
+        self.incarnation = handed.incarnation;
+        let mut command = self.setup.command(&start.options, start.is_own_program);
         command.arg(format!("{}{handed}", launch::HANDED));
-        command.env(launch::APPLIES_TENANTS, start.applies_tenants.to_string());
-        let tell = move |report| drop(tell.send(Input::Daemon(report)));
-        let started = child::start(command, self.connection.device(), tell);
-        match started {
-            Ok(process) => self.daemon.process = Some(process),
+        command.envs(waits_for_turn.then(|| (launch::WAITS_FOR_TURN, self.continues_mount.to_string())));
+        command.envs(start.outage.as_ref().map(|outage| (launch::OUTAGE, outage.to_variable())));
+        match self.start_child(command, start) {
+            Ok(daemon) => self.daemon = Some(daemon),
             // The program's file may be missing for a moment, while it is replaced.
-            Err(e) => {
-                self.daemon.refusal = Some(e.to_string());
-                return Ok(Some(self.end_daemon(None)));
-            }
+            Err(e) => return self.end_daemon(None, Some(e.to_string())).map(Some),
         }
         if self.state.has_served {
             self.watchdog.expect(Expect::Progress { failed_starts: self.state.failed_starts });
@@ -308,10 +437,58 @@ impl Supervisor<'_> {
         Ok(None)
     }
 
-    fn announce(&mut self) -> Result<()> {
+    fn start_interim(&mut self, mut start: Start) -> Result<Option<Event>> {
+        if self.state.is_on_probation {
+            // Kubernetes deletes the old pod as soon as the new one serves metrics.
+            start.options.argv.retain(|word| !word.as_encoded_bytes().starts_with(b"--metrics-listen="));
+        }
+        let mut command = self.setup.command(&start.options, start.is_own_program);
+        command.arg(format!("{}{}", launch::INTERIM, self.connection.hand_to_interim()));
+        match self.start_child(command, &start) {
+            Ok(interim) => self.interim.insert(interim).deadline = Some(Instant::now() + INTERIM_WAIT),
+            Err(e) => return self.end_interim(Some(e.to_string())).map(Some),
+        }
+        Ok(None)
+    }
+
+    fn start_child(&self, mut command: Command, start: &Start) -> Result<Child> {
+        command.env(launch::APPLIES_TENANTS, start.applies_tenants.to_string());
+        let tell = self.tell.clone();
+        let tell = move |pid, report| drop(tell.send(Input::Child(pid, report)));
+        Child::start(command, self.connection.device(), tell)
+    }
+
+    fn dismiss_interim(&mut self) {
+        if let Some(interim) = &mut self.interim {
+            interim.deadline = Some(Instant::now() + INTERIM_WAIT);
+            interim.signal(signals::HAND_OVER);
+        }
+    }
+
+    fn give_turn(&self) {
+        self.watchdog.note_progress();
+        if let Some(daemon) = &self.daemon {
+            daemon.say(&self.connection.info_for(self.incarnation).to_string());
+        }
+    }
+
+    fn kill(&mut self, why: String, may_be_stuck: bool) {
+        log::error!("{why}");
+        self.watchdog.expect(Expect::Nothing);
+        if let Some(daemon) = &mut self.daemon {
+            daemon.kill(why, may_be_stuck);
+        }
+    }
+
+    /// Puts the mount in its place. Returns whether it, or the mount that it replaces, was there before.
+    fn attach(&mut self) -> Result<bool> {
         let place = &mut self.setup.place;
         self.connection.attach(&place.mountpoint, place.replaced)?;
-        let is_again = place.replaced.replace(self.connection.number()).is_some();
+        Ok(place.replaced.replace(self.connection.number()).is_some())
+    }
+
+    fn announce(&mut self) -> Result<()> {
+        let is_again = self.attach()?;
         self.watchdog.expect(Expect::Answers);
         self.predecessor.as_ref().map_or(Ok(()), Predecessor::confirm)?;
         self.setup.inherited.take().into_iter().for_each(Inherited::close);
@@ -324,18 +501,26 @@ impl Supervisor<'_> {
     fn try_out(&self, options: &Options) -> Result<()> {
         let (mut command, tell) = (self.setup.command(options, false), self.tell.clone());
         let what = format!("{} could not serve it", self.setup.program.display());
-        let during = self.daemon.process.as_ref().map(|process| process.pid);
+        let during = pid_of(self.daemon.as_ref());
         let tried = move || Input::Tried(during, trial::ask(&mut command).map_err(|e| e.context(what)));
         spawn("trial", move || drop(tell.send(tried())))
     }
 
     fn signal(&self, signal: Signal) {
-        if let Some(Err(e)) = self.daemon.process.as_ref().map(|process| process.signal(signal)) {
-            log::debug!("{e}");
+        if let Some(daemon) = &self.daemon {
+            daemon.signal(signal);
         }
     }
 
     fn exit(self, exit: Exit, inputs: &Receiver<Input>) -> Result<()> {
+        if let Some(interim) = &self.interim {
+            // Only a mount that goes on needs the requests that the interim daemon holds.
+            if matches!(exit, Exit::GivenBack(_)) {
+                interim.signal(signals::HAND_OVER);
+                interim.process.has_ended(INTERIM_WAIT);
+            }
+            interim.signal(Signal::KILL);
+        }
         let place = &self.setup.place;
         let (at, store) = (place.mountpoint.display(), place.store.display());
         match exit {
@@ -348,20 +533,19 @@ impl Supervisor<'_> {
             Exit::TakenOver => {
                 log::info!("another supervisor has taken the mount over");
                 self.connection.leave();
-                while self.setup.lingers && !self.state.is_stopping && self.offer.is_claimed()? {
-                    if let Ok(Input::Stop) = inputs.recv_timeout(LOOK_PAUSE) {
-                        self.setup.service.stopping();
-                        break;
-                    }
+                let is_ending = self.state.is_stopping || self.state.is_giving_back;
+                if self.setup.lingers && !is_ending {
+                    linger(&self.setup, &self.offer, inputs)
+                } else {
+                    Ok(())
                 }
-                Ok(())
             }
             Exit::Over { unmounts } => {
                 // The daemon may have been told to end before it could unmount.
                 let own = mountinfo::read()?.into_iter().find(|mount| place.is_replaced(mount));
                 own.filter(|mount| unmounts && mount.mountpoint == place.mountpoint)
                     .map_or(Ok(()), |m| m.detach())?;
-                let status = self.daemon.status;
+                let status = self.last_status;
                 if status.is_some_and(|status| status.success()) || !lock_file::was_left_open(&place.store)? {
                     return Ok(());
                 }
@@ -373,4 +557,20 @@ impl Supervisor<'_> {
             }
         }
     }
+}
+
+/// Waits until this process is stopped or its successor ends. If that gives the mount back, the mount command runs again.
+fn linger(setup: &Setup<'_>, offer: &Offer, inputs: &Receiver<Input>) -> Result<()> {
+    while offer.is_claimed()? {
+        if let Ok(Input::Stop) = inputs.recv_timeout(LOOK_PAUSE) {
+            setup.service.stopping();
+            return Ok(());
+        }
+    }
+    if !offer.is_recalled()? {
+        return Ok(());
+    }
+    let mut words = std::env::args_os();
+    let failure = Command::new(&setup.program).arg0(words.next().unwrap_or_default()).args(words).exec();
+    Err(Error::os("cannot take the mount back", failure))
 }

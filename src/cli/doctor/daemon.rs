@@ -56,6 +56,10 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
             format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
             "see the kernel's log; unmount, repair or replace the drive, and mount again",
         ),
+        "opening" => warning(
+            format!("a stand-in serves, since {}", status.stand_in.as_deref().unwrap_or_default()),
+            "wait; until the store is open, gets miss, puts fail and removals wait",
+        ),
         "failed" => problem(
             "a removal has failed",
             format!("fencefs requests {at} says why; mend that, then fencefs retry {at}"),

@@ -10,9 +10,12 @@ use clap::{Arg, Args};
 use log::LevelFilter;
 
 use super::drive;
+use super::drive_check::{self, Drive, Fault};
 use super::options::preset::{self, Preset};
+use crate::channels::launch::Outage;
 use crate::cli::cannot;
 use crate::cli::shared::coordinator::WordsParser;
+use crate::cli::shared::progress::Progress;
 use crate::cli::shared::values::{OneOf, tenant};
 use crate::cli::shared::{coordinator, mountpoint};
 use crate::config::{
@@ -26,6 +29,10 @@ use crate::key::Tenant;
 use crate::store::MountSizes;
 use crate::store::legacy::{TenantMap, TenantRule};
 use crate::supervision::running_daemon::{self, RunningDaemon};
+use crate::supervision::serving::{Occasion, Situation};
+
+/// How long a command, a supervisor or a trial waits for a check of the drive. Only the daemon's check decides what serves.
+const SHORT_CHECK_WAIT: Duration = Duration::from_secs(3);
 
 /// Mount a store, creating it if needed, and return once the mount is ready
 #[derive(Debug, Args)]
@@ -84,11 +91,16 @@ pub(in crate::cli) struct MountArgs {
     /// store off the root disk when its drive is missing. If DIR is the empty string, nothing is checked
     #[arg(long, value_name = "DIR")]
     require_drive: Option<OsString>,
-    /// Mount even if the drive of --require-drive is missing or dead, so that engines can still start. Until
-    /// the drive is back, their cache lookups miss and remove-all fails. The mount then begins to use the
-    /// drive by itself. This needs --supervise
+    /// Keep serving while the drive of --require-drive is missing, dead or hung, or its store is damaged.
+    /// Meanwhile cache lookups miss and remove-all fails. The mount uses the drive again by itself, also if it
+    /// is a new one. This needs --supervise
     #[arg(long)]
     pub(super) serve_without_drive: bool,
+    /// How long calls wait while the store is being opened, such as 1s. After that the mount is ready, lookups
+    /// miss and puts fail, until the store is open. Removals, unlinks, listings and tenants that never evict
+    /// still wait. This needs --supervise [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait)]
+    pub(super) max_wait: Option<Duration>,
     /// Kill and restart the daemon if it has neither answered nor made progress for this long, such as 20s.
     /// This needs --supervise [default: never]
     #[arg(long, value_name = "TIME", value_parser = watchdog)]
@@ -102,6 +114,9 @@ pub(in crate::cli) struct MountArgs {
     /// Serve the connection on stdin: how a daemon is started by who supervises it
     #[arg(long, hide = true)]
     pub(super) handed: Option<ConnectionInfo>,
+    /// Serve a stand-in on the connection on stdin, while another daemon opens the store
+    #[arg(long, hide = true)]
+    pub(super) interim: Option<ConnectionInfo>,
     /// Say whether this program could serve a mount that another daemon serves now, and end
     #[arg(long, hide = true)]
     pub(super) trial: bool,
@@ -260,7 +275,7 @@ pub(in crate::cli) struct MountArgs {
     pub(super) remount: bool,
     /// The result of [`MountArgs::drive_fault`], so that a whole start goes by one check.
     #[arg(skip)]
-    drive_fault: OnceLock<Option<String>>,
+    drive_fault: OnceLock<Option<Fault>>,
 }
 
 /// How much a store may hold.
@@ -303,8 +318,7 @@ fn bytes_of(amount: DiskAmount, disk_bytes: impl Fn() -> Result<u64>) -> Result<
 fn disk_bytes(store: &Path) -> Result<u64> {
     let store = mountpoint::resolve_new(store)?;
     let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(&store);
-    let disk = rustix::fs::statvfs(existing).map_err(cannot("find the size of the filesystem of", &store))?;
-    Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
+    drive_check::size_of_filesystem(existing)
 }
 
 /// The value of `--watchdog`; `None` is `never`.
@@ -393,6 +407,9 @@ impl MountArgs {
         if is_unsupervised && self.serve_without_drive {
             return Err(Error::new(Kind::Invalid, "--serve-without-drive needs --supervise"));
         }
+        if is_unsupervised && self.max_wait.is_some() {
+            return Err(Error::new(Kind::Invalid, "--max-wait needs --supervise"));
+        }
         if let (Some(words), None) = (&self.coordinator, &self.coordinator_file)
             && words.file().is_none()
         {
@@ -415,7 +432,23 @@ impl MountArgs {
     /// The daemon that serves this store here, if its supervisor is gone or `--take-over` or `--reload` is given.
     pub(super) fn running_daemon(&self) -> Result<Option<RunningDaemon>> {
         let (store, at) = (mountpoint::resolve_new(&self.store)?, mountpoint::resolve(&self.mountpoint)?);
-        running_daemon::find(store, at, self.tenant.as_ref(), self.take_over || self.reload)
+        let mut shown = Progress::new();
+        let tell = &mut |phase: &str, count| shown.update(phase, count);
+        running_daemon::find(store, at, self.tenant.as_ref(), self.take_over || self.reload, tell)
+    }
+
+    /// The connection that a supervisor has given to this process.
+    pub(super) fn connection(&self) -> Option<&ConnectionInfo> {
+        self.handed.as_ref().or(self.interim.as_ref())
+    }
+
+    /// What decides between the store and a stand-in.
+    pub(super) fn situation(&self, occasion: Occasion) -> Situation {
+        Situation {
+            may_lack_drive: self.optional_drive().is_some(),
+            bounds_wait: self.max_wait.is_some(),
+            occasion,
+        }
     }
 
     /// The bytes of `--size`, or of its default.
@@ -433,10 +466,27 @@ impl MountArgs {
         self.drive().filter(|_| self.serve_without_drive)
     }
 
-    /// Why the mount has to serve without its drive, if it may and has to. The first call checks the drive.
-    pub(super) fn drive_fault(&self) -> Option<&str> {
-        let check = || drive::fault(self.optional_drive()?, &self.store);
-        self.drive_fault.get_or_init(|| check().map(|e| e.to_string())).as_deref()
+    /// The optional drive, with paths that mean the same from everywhere.
+    pub(super) fn drive_to_check(&self) -> Option<Drive> {
+        let given = self.optional_drive()?;
+        let path = mountpoint::resolve_new(given).ok().or_else(|| std::path::absolute(given).ok())?;
+        let min_free_bytes = if let Some(DiskAmount::Bytes(bytes)) = self.min_free { bytes } else { 0 };
+        Some(Drive { path, store: std::path::absolute(&self.store).ok()?, min_free_bytes })
+    }
+
+    /// Why this process must leave the store's drive alone, if it may and must. The first call checks the drive.
+    pub(super) fn drive_fault(&self) -> Option<&Fault> {
+        let unchecked = |cause| Some(Fault { cause, may_hang: true });
+        let find = || match (&self.handed, Outage::of_environment()) {
+            _ if self.interim.is_some() => unchecked("another daemon is opening the store".to_owned()),
+            (Some(_), Some(outage)) => unchecked(outage.cause),
+            // A command also parses the arguments of a running daemon.
+            (Some(handed), None) if handed.keeper() == Some(std::os::unix::process::parent_id()) => {
+                self.drive_to_check()?.fault(Duration::MAX)
+            }
+            _ => self.drive_to_check()?.fault(SHORT_CHECK_WAIT),
+        };
+        self.drive_fault.get_or_init(find).as_ref()
     }
 
     /// The size of the store's filesystem. That of the disk below a missing drive says nothing.
@@ -447,6 +497,7 @@ impl MountArgs {
     /// The store's settings and sizes for a daemon. One that `continues` a mount keeps a quota set at run time.
     pub(super) fn daemon_settings(&self, continues: bool) -> Result<(StoreSettings, MountSizes)> {
         self.min_free_bytes()?;
+        let continues = continues && self.drive_fault().is_none();
         let size = self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA);
         let sizes = MountSizes {
             size,
@@ -466,12 +517,8 @@ impl MountArgs {
     /// The bytes of `--min-free`, which must leave something of the disk.
     fn min_free_bytes(&self) -> Result<u64> {
         let Some(amount) = self.min_free else { return Ok(0) };
-        let (bytes, disk) = (bytes_of(amount, || self.disk_bytes())?, self.disk_bytes()?);
-        if bytes >= disk {
-            let (bytes, disk) = (config::format_size(bytes), config::format_size(disk));
-            let why = format!("--min-free of {bytes} leaves no room on the store's filesystem of {disk}");
-            return Err(Error::new(Kind::Invalid, why));
-        }
+        let bytes = bytes_of(amount, || self.disk_bytes())?;
+        drive_check::require_room(bytes, self.disk_bytes()?)?;
         Ok(bytes)
     }
 

@@ -2,34 +2,54 @@
 
 use std::ffi::OsString;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
-use rustix::process::{Resource, Rlimit, Signal};
+use rustix::process::{Resource, Rlimit};
+use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
+use super::on_signal::OnSignal;
 use super::options::spelled;
 use super::options::table::{self, Shown};
+use super::outline_file::OutlineFile;
 use super::reporter::Reporter;
+use super::start::{Served, Start};
 use super::tenants::PendingTenants;
 use super::tenants::in_place::InPlace;
-use super::{dead_mounts, logging, stand_in};
+use super::{dead_mounts, drive_watch, logging, stand_in};
 use crate::channels::mailbox::Mailbox;
 use crate::channels::{memory, signals};
-use crate::cli::shared::{closing, mountpoint};
-use crate::config::StoreSettings;
+use crate::config::{Coordinator, StoreSettings};
 use crate::control::metrics_server::Listener;
-use crate::control::removals::Removals;
 use crate::control::report;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
 use crate::os::lending::Users;
-use crate::os::mountinfo::{self, MountEntry};
+use crate::os::mountinfo;
 use crate::os::namespace;
 use crate::os::privileges::{self, is_root};
-use crate::store::StoreRoot;
+use crate::store::{MountSizes, Store};
 use crate::supervision::place::MountPaths;
-use crate::supervision::supervisor::Audience;
+use crate::supervision::setup::Audience;
 use crate::supervision::{guard, supervised};
+
+/// A daemon that has opened what it serves.
+struct Daemon<'a> {
+    args: &'a MountArgs,
+    reporter: &'a Arc<Reporter>,
+    place: &'a MountPaths,
+    served: &'a Served,
+    outline: Option<Arc<OutlineFile>>,
+}
+
+/// What a daemon applies last, so that a start that fails has evicted and forgotten nothing.
+struct Limits {
+    sizes: MountSizes,
+    tenants: PendingTenants,
+    users: Result<Users>,
+    coordinator: Coordinator,
+}
 
 /// Runs the daemon in this process.
 pub(super) fn serve(
@@ -39,134 +59,189 @@ pub(super) fn serve(
     inherited: Inherited,
 ) -> Result<()> {
     logging::abort_on_panic();
-    let take = |handed| reporter.during(|| supervised::take_connection(handed, &args.mountpoint));
-    let takeover = args.handed.clone().map(take).transpose()?;
-    // A supervisor has checked the place, and its mount answers nothing yet.
-    let given = MountPaths { store: args.store.clone(), mountpoint: args.mountpoint.clone(), replaced: None };
-    let place = if takeover.is_some() { given } else { mountpoint::prepare(&args.store, &args.mountpoint)? };
-    // For the store on a drive that has come back, this is a new mount.
-    let earlier = takeover.as_ref().and_then(|_| stand_in::of_supervisor());
-    let continues_mount = takeover.as_ref().is_some_and(Takeover::continues_mount) && earlier.is_none();
-    // By a path from here, before the daemon goes elsewhere.
-    let drive = args.optional_drive().map(mountpoint::resolve_new).transpose()?;
-    args.drive_fault();
-    let (settings, sizes) = args.daemon_settings(continues_mount)?;
-    let settings = StoreSettings { attach: args.attach(&place.mountpoint)?, ..settings };
-    let (coordinator, tenants) = (args.coordinator()?, PendingTenants::of_daemon(args, continues_mount));
-    // Before the store is touched: a port that is taken is found out at once.
-    let metrics = args.metrics_listen.map(Listener::bind).transpose()?;
+    let mut start = Start::new(args, reporter)?;
+    let (settings, sizes) = args.daemon_settings(start.continues_mount)?;
+    let settings = StoreSettings { attach: args.attach(&start.place.mountpoint)?, ..settings };
+    // The coordinator's file may be a pipe, which only the store's daemon may read.
+    let coordinator = if args.interim.is_some() { Coordinator::Local } else { args.coordinator()? };
+    let tenants = PendingTenants::of_daemon(args, start.continues_mount);
+    // A port that is taken is found out before the store is touched, unless an interim daemon may need it first.
+    let metrics = if start.waits_for_turn { None } else { listen(args)? };
     raise_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
     let users = if args.no_lending { Err(is_off()) } else { Users::new() };
-    privileges::keep_what_a_daemon_uses(args.handed.is_some());
+    privileges::keep_what_a_daemon_uses(args.connection().is_some());
     // Modes are the callers' own: the kernel hands their umask along.
     rustix::process::umask(rustix::fs::Mode::empty());
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
 
-    // A store that is locked, yet mounted nowhere, is being closed by its last daemon.
-    let is_in_the_way = |m: &MountEntry| args.handed.is_none() && !place.is_replaced(m);
-    let tell = |phase: &str, count| reporter.progress(phase, count);
-    let open = || {
-        Removals::open_without_keeper(StoreRoot::lock(&place.store)?, &settings, &coordinator, &mut { tell })
-    };
-    let open = || closing::wait_telling(&place.store, is_in_the_way, tell, open);
-    let (removals, stand_in) = reporter.during(|| stand_in::open_store(args, drive, earlier, open))?;
-    removals.report_replaced_stores(&place.mountpoint);
-    removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::Counter::new(place.clone())));
-    let options = spelled::in_force(argv, args.handed.is_some()).into_iter();
-    *removals.options.lock() =
-        options.map(|word| (table::of_word(&word).shown == Shown::Everybody, word)).collect();
-    if !namespace::numbers_every_process() {
-        log::warn!(
-            "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \
-             partial value is published. Set hostPID: true or --pid=host. If that is set and the node is itself a container, as in \
-             kind, ignore this warning"
-        );
-    }
+    let served = start.open(&settings, &coordinator)?;
     // Not before: a file that was to be read may be one of them.
     inherited.close();
-    // The mount must find the tenants that containers have as volumes, and a new stand-in has none yet.
-    let (text, mut tenants) = (tenants.text(), Some(tenants));
-    tenants.take_if(|_| stand_in.is_some()).map_or(Ok(()), |tenants| tenants.apply(removals.store()))?;
-    // The new limits are applied last, so that a start that fails has evicted and forgotten nothing.
-    let apply_limits = |mount: &Mount| {
-        let has_no_drive = || Err(Error::new(Kind::Unsupported, "the drive is missing"));
-        mount.set_lending(if stand_in.is_some() { has_no_drive() } else { users });
-        let store = Arc::clone(removals.store());
-        let (mailbox, declarer) = (Mailbox::new()?, mount.tenant_declarer());
-        let in_place = InPlace { mailbox, store, declarer, coordinator, text };
-        tenants.map_or(Ok(()), |tenants| tenants.apply(removals.store()))?;
-        removals.store().set_mount_sizes(stand_in.as_ref().map_or(sizes, |_| stand_in::SIZES));
-        stand_in.iter().try_for_each(|stand_in| stand_in.await_drive(&place.store, removals.store()))?;
-        removals.store().start_keeper().map(|()| in_place)
-    };
-    let takeover = takeover.map(|takeover| match stand_in {
-        Some(_) => takeover.keeping_missing(crate::fuse::MakeDirectory(Box::new(|_, _, _| {}))),
-        None => takeover,
-    });
-    let served = mount_and_run(&place, args, &removals, metrics, apply_limits, reporter, takeover);
-    let closed = reporter.during(|| removals.close());
-    let closed = closed.inspect(|()| log::info!("the store {} is closed", place.store.display()));
-    served.and(closed)
+    let mut limits = Limits { sizes, tenants, users, coordinator };
+    if served.is_stand_in() {
+        // The mount must find the tenants that containers have as volumes.
+        limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
+        limits.sizes = stand_in::SIZES;
+        limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
+    }
+    let daemon =
+        Daemon { args, reporter, place: &start.place, served: &served, outline: start.outline.clone() };
+    daemon.describe(argv);
+    let ran = daemon.mount_and_run(start.takeover.take(), metrics, limits);
+    let closed = reporter.during(|| served.removals().close());
+    if closed.is_ok() && !served.is_stand_in() {
+        log::info!("the store {} is closed", start.place.store.display());
+    }
+    ran.and(closed)
 }
 
-fn mount_and_run(
-    place: &MountPaths,
-    args: &MountArgs,
-    removals: &Arc<Removals>,
-    metrics: Option<Listener>,
-    apply_limits: impl FnOnce(&Mount) -> Result<InPlace>,
-    reporter: &Arc<Reporter>,
-    takeover: Option<Takeover>,
-) -> Result<()> {
-    let connection = takeover.as_ref().map(Takeover::connection);
-    // Before the mount: a signal that comes in between must find the handler, or the mount outlives the daemon.
-    let mut caught =
-        signals::catch(connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]))?;
-    let (at, settings) = ((&*place.mountpoint, replaced(place)?), args.mount_settings(is_root()));
-    let loops = args.event_loops.map(usize::from);
-    let mount = reporter.during(|| {
-        Mount::with_idmap(Arc::clone(removals), at, &settings, takeover, args.allow_idmap, loops)
-    })?;
-    mount.set_direct_io(args.direct_io);
-    mount.set_defers_temp_files(args.defer_temp_files);
-    // Held until the mount is over.
-    let _answer = mount.answer().map(|answer| memory::keep(memory::ANSWER, answer)).transpose()?;
-    let log = (reporter.log_file.as_ref(), logging::uses_syslog());
-    let _running = guard::start(&place.mountpoint, connection, log);
-    connection.map_or(Ok(()), |_| supervised::watch_supervisor(removals.store(), place))?;
-    let (removals, facts) = (Arc::clone(removals), mount.facts());
-    let scrapes = metrics.map(|m| m.serve(move || report::metrics(&removals, facts(), None))).transpose();
-    let (end, handle) = (mount.stopper()?, caught.handle());
-    let (ending, told, in_background) = (end.clone(), Arc::clone(reporter), args.ready_pipe);
-    let running = scrapes.and_then(|scrapes| {
-        let mut in_place = reporter.during(|| apply_limits(&mount))?;
-        let listen = move || {
-            signals::received(&mut caught, in_background)
-                .for_each(|signal| obey(signal, &ending, &mut in_place, &told));
-        };
-        let stopper = std::thread::Builder::new().name("signals".into()).spawn(listen);
-        let stopper = stopper.map_err(|e| Error::os("cannot start the signal thread", e))?;
-        reporter.parent.iter().zip(mount.answer()).for_each(|(parent, answer)| parent.answered(answer));
-        reporter.live(&place.mountpoint).map(|()| (stopper, scrapes))
-    });
-    let (stopper, scrapes) = match running {
-        Ok(running) => running,
-        // The supervisor keeps the mount for the next daemon.
-        Err(e) if connection.is_some() => return Err(e),
-        Err(e) => {
-            end.stop();
-            return mount.run().and(Err(e));
-        }
-    };
-    log::info!("serving {} at {}", place.store.display(), place.mountpoint.display());
-    let served = mount.run();
-    drop(scrapes);
-    handle.close();
-    if stopper.join().is_err() {
-        log::error!("the signal thread panicked");
+fn listen(args: &MountArgs) -> Result<Option<Listener>> {
+    args.metrics_listen.map(Listener::bind).transpose()
+}
+
+impl Daemon<'_> {
+    fn store(&self) -> &Arc<Store> {
+        self.served.removals().store()
     }
-    served
+
+    /// Tells the status and the log what only this process knows.
+    fn describe(&self, argv: &[OsString]) {
+        let removals = self.served.removals();
+        removals.report_replaced_stores(&self.place.mountpoint);
+        removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::Counter::new(self.place.clone())));
+        let options = spelled::in_force(argv, self.args.connection().is_some()).into_iter();
+        *removals.options.lock() =
+            options.map(|word| (table::of_word(&word).shown == Shown::Everybody, word)).collect();
+        if !namespace::numbers_every_process() {
+            log::warn!(
+                "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \
+                 partial value is published. Set hostPID: true or --pid=host. If that is set and the node is itself a container, as in \
+                 kind, ignore this warning"
+            );
+        }
+    }
+
+    fn mount_and_run(
+        &self,
+        takeover: Option<Takeover>,
+        metrics: Option<Listener>,
+        limits: Limits,
+    ) -> Result<()> {
+        let metrics = if metrics.is_none() { listen(self.args)? } else { metrics };
+        let connection = takeover.as_ref().map(Takeover::connection);
+        // Before the mount: a signal that comes in between must find the handler, or the mount outlives the daemon.
+        let caught =
+            signals::catch(connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]))?;
+        let mount = self.mount(takeover)?;
+        // Held until the mount is over.
+        let _answer = mount.answer().map(|answer| memory::keep(memory::ANSWER, answer)).transpose()?;
+        let log = (self.reporter.log_file.as_ref(), logging::uses_syslog());
+        let may_stay =
+            self.outline.is_some() && (self.args.optional_drive().is_some() || self.args.interim.is_some());
+        let _running = guard::start(&self.place.mountpoint, connection, may_stay, log);
+        let stopper = mount.stopper()?;
+        let signals = caught.handle();
+        let removals = Arc::clone(self.served.removals());
+        let facts = mount.facts();
+        let scrapes = metrics.map(|m| m.serve(move || report::metrics(&removals, facts(), None))).transpose();
+        let begun = scrapes.and_then(|scrapes| Ok((scrapes, self.begin(&mount, &stopper, caught, limits)?)));
+        let (scrapes, signal_thread) = match begun {
+            Ok(begun) => begun,
+            // The supervisor keeps the mount for the next daemon.
+            Err(e) if connection.is_some() => return Err(e),
+            Err(e) => {
+                stopper.stop();
+                return mount.run().and(Err(e));
+            }
+        };
+        log::info!("serving {} at {}", self.place.store.display(), self.place.mountpoint.display());
+        let ran = mount.run();
+        drop(scrapes);
+        signals.close();
+        if signal_thread.join().is_err() {
+            log::error!("the signal thread panicked");
+        }
+        if let Some(supervisor) = self.reporter.parent.as_ref().filter(|_| stopper.has_left()) {
+            supervisor.released();
+        }
+        ran
+    }
+
+    fn mount(&self, takeover: Option<Takeover>) -> Result<Mount> {
+        let args = self.args;
+        let removals = Arc::clone(self.served.removals());
+        let at = (&*self.place.mountpoint, replaced(self.place)?);
+        let settings = args.mount_settings(is_root());
+        let loops = args.event_loops.map(usize::from);
+        let mount = self
+            .reporter
+            .during(|| Mount::with_idmap(removals, at, &settings, takeover, args.allow_idmap, loops))?;
+        mount.set_direct_io(args.direct_io);
+        mount.set_defers_temp_files(args.defer_temp_files);
+        Ok(mount)
+    }
+
+    /// Applies the limits, starts the daemon's own threads and reports that the mount is live. Returns the thread for signals.
+    fn begin(
+        &self,
+        mount: &Mount,
+        stopper: &Stopper,
+        mut caught: Signals,
+        limits: Limits,
+    ) -> Result<JoinHandle<()>> {
+        let in_place = self.reporter.during(|| self.apply(mount, limits))?;
+        self.start_watches(stopper)?;
+        let mut on_signal = OnSignal {
+            stopper: stopper.clone(),
+            in_place,
+            reporter: Arc::clone(self.reporter),
+            place: self.place.clone(),
+            outline: self.outline.clone().filter(|_| !self.served.is_stand_in()),
+        };
+        let in_background = self.args.ready_pipe;
+        let listen =
+            move || signals::received(&mut caught, in_background).for_each(|signal| on_signal.obey(signal));
+        let thread = std::thread::Builder::new().name("signals".into()).spawn(listen);
+        let thread = thread.map_err(|e| Error::os("cannot start the signal thread", e))?;
+        if let (Some(parent), Some(answer)) = (&self.reporter.parent, mount.answer()) {
+            parent.answered(answer);
+        }
+        self.reporter.live(&self.place.mountpoint)?;
+        Ok(thread)
+    }
+
+    fn apply(&self, mount: &Mount, mut limits: Limits) -> Result<InPlace> {
+        mount.set_lending(limits.users);
+        let in_place = InPlace {
+            mailbox: Mailbox::new()?,
+            store: Arc::clone(self.store()),
+            declarer: mount.tenant_declarer(),
+            coordinator: limits.coordinator,
+            text: limits.tenants.text.take(),
+        };
+        limits.tenants.apply(self.store(), false)?;
+        self.store().set_mount_sizes(limits.sizes);
+        self.store().start_keeper()?;
+        Ok(in_place)
+    }
+
+    fn start_watches(&self, stopper: &Stopper) -> Result<()> {
+        if self.args.handed.is_some() {
+            supervised::watch_supervisor(self.store(), self.place)?;
+        }
+        match (self.served, self.outline.clone()) {
+            (Served::Store(_), Some(outline)) => {
+                let stopper = stopper.clone();
+                outline.keep_up_to_date(self.store(), move || !stopper.has_left())
+            }
+            (Served::Store(_), None) => Ok(()),
+            (Served::Interim(_), _) => supervised::end_with_supervisor(),
+            (Served::WithoutDrive(_, drive, pause), _) => {
+                drive_watch::await_return(drive.clone(), *pause, self.store())
+            }
+        }
+    }
 }
 
 /// The dead mount that is exchanged for the new one. Only root can do that: for others it goes just before.
@@ -177,19 +252,6 @@ fn replaced(place: &MountPaths) -> Result<Option<u32>> {
         return Ok(None);
     }
     Ok(place.replaced)
-}
-
-/// Applies the tenants file, releases the mount or detaches it, as the signal asks.
-fn obey(signal: Signal, mount: &Stopper, in_place: &mut InPlace, reporter: &Arc<Reporter>) {
-    if signal == signals::RELOAD_IN_PLACE {
-        return in_place.answer(reporter).unwrap_or_else(|e| log::error!("cannot answer a reload: {e}"));
-    }
-    if signal == signals::HAND_OVER {
-        return reporter.during(|| mount.leave());
-    }
-    log::info!("signal {}: unmounting", signal.as_raw());
-    reporter.service.stopping();
-    mount.stop();
 }
 
 /// Every open key costs a descriptor: take all that the hard limit allows.

@@ -6,7 +6,6 @@ use std::path::Path;
 use crate::cli::shared::mountpoint;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
-use crate::store::StoreRoot;
 
 /// The size that a missing drive is taken to have. Any tenant's reserve fits it.
 pub(super) const MISSING_BYTES: u64 = 1 << 50;
@@ -47,14 +46,4 @@ pub(super) fn refuse_bind_mount(drive: &Path) -> Result<()> {
         drive.display()
     );
     Err(Error::new(Kind::NotFound, why))
-}
-
-/// Why the store's drive is missing or dead, if it is. The drive need not have a store yet.
-pub(super) fn fault(drive: &Path, store: &Path) -> Option<Error> {
-    if let Err(e) = require(drive, store).and_then(|()| refuse_bind_mount(drive)) {
-        return Some(e);
-    }
-    let store = std::path::absolute(store).ok()?;
-    let existing = store.ancestors().find(|dir| !matches!(dir.try_exists(), Ok(false)))?;
-    StoreRoot::probe_disk(existing).err().filter(Error::is_of_disk)
 }

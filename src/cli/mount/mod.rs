@@ -6,12 +6,17 @@ mod changes;
 mod daemon;
 mod dead_mounts;
 mod drive;
+pub(super) mod drive_check;
+mod drive_watch;
 pub(super) mod logging;
+mod on_signal;
 pub(super) mod options;
+mod outline_file;
 mod reload;
 mod remount;
 mod reporter;
 mod stand_in;
+mod start;
 mod tenants;
 mod underlay;
 
@@ -37,9 +42,12 @@ use crate::os::{fusermount, kernel, memory, other_process};
 use crate::store::StoreRoot;
 use crate::supervision::place::MountPaths;
 use crate::supervision::running_daemon::RunningDaemon;
-use crate::supervision::supervisor::{self, Setup};
+use crate::supervision::serving::{Obstacle, Occasion, Server, choose};
+use crate::supervision::setup::Setup;
+use crate::supervision::supervisor;
 use args::MountArgs;
 use options::spelled;
+use outline_file::OutlineFile;
 use reporter::Reporter;
 use underlay::Underlay;
 
@@ -56,7 +64,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
     let require = if args.serve_without_drive { drive::require_below } else { drive::require };
     args.drive().map_or(Ok(()), |drive| require(drive, &args.store)).map_err(cannot_mount)?;
     let mut underlay = Underlay::default();
-    let run_here = |reporter: Arc<Reporter>| match args.supervise && args.handed.is_none() {
+    let run_here = |reporter: Arc<Reporter>| match args.supervise && args.connection().is_none() {
         true => supervise(args, daemon_argv, &reporter, inherited),
         false => daemon::serve(args, daemon_argv, &reporter, inherited),
     };
@@ -104,7 +112,9 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
     let (place, _) = find_place(args)?;
     check_fuse(args)?;
     underlay.prepare(&place, args.seal_mountpoint);
-    if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes {
+    if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes
+        && args.drive_fault().is_none()
+    {
         shrink_warning::warn_before_mount(&place.store, quota_bytes);
     }
     if args.foreground {
@@ -128,7 +138,7 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
 /// Fails if a daemon with these arguments would not start. The store is in use, so only its format is read and its disk probed.
 fn try_out(args: &MountArgs) -> Result<()> {
     let look = || StoreRoot::probe_disk(&args.store).and_then(|()| StoreRoot::look(&args.store));
-    let storage = (!stand_in::needs_no_store(args)?).then(look).transpose()?;
+    let storage = (!needs_no_store(args)?).then(look).transpose()?;
     tenants::read(args)?;
     args.attach(&args.mountpoint)?;
     logging::open_file(args)?;
@@ -136,6 +146,24 @@ fn try_out(args: &MountArgs) -> Result<()> {
         (Coordinator::Etcd(settings), Some(storage)) => EtcdLedger::new(&settings)?.try_out(storage),
         _ => Ok(()),
     }
+}
+
+/// Whether the next daemon needs no store that works. Refuses to put a stand-in in the place of a store that does.
+fn needs_no_store(args: &MountArgs) -> Result<bool> {
+    let occasion = if stand_in::of_supervisor().is_some() { Occasion::Restart } else { Occasion::Reload };
+    let has_stand_in = |obstacle| choose(args.situation(occasion), obstacle) == Server::StandIn;
+    if has_stand_in(Obstacle::Refused) {
+        return Ok(true);
+    }
+    let Some(fault) = args.drive_fault() else {
+        // The drive may be a new one.
+        return Ok(has_stand_in(Obstacle::Drive) && !mountpoint::is_store(&args.store));
+    };
+    if !fault.may_hang && StoreRoot::probe_disk(&args.store).is_ok() {
+        return Err(Error::new(Kind::Invalid, fault.cause.clone()));
+    }
+    // Without an outline, a stand-in has only the declared tenants, and any other tenant's volumes would fail.
+    Ok(args.tenants.is_some() || OutlineFile::of_supervisor().is_some_and(|file| !file.read().is_empty()))
 }
 
 /// Runs the supervisor in this process.

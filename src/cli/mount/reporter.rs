@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -18,11 +19,13 @@ use crate::error::Result;
 use crate::long_step;
 use crate::os::other_process::is_same_file;
 use crate::supervision::service::Service;
-use crate::supervision::supervisor::Audience;
+use crate::supervision::setup::Audience;
 
 /// Reports for one daemon or supervisor, from any of its threads.
 pub(super) struct Reporter {
     store: PathBuf,
+    /// A stand-in serves, so the progress is not the store's, and its drive may hang.
+    leaves_store_alone: AtomicBool,
     /// The pipe to the process that started this one, which passes the reports on.
     pub(super) parent: Option<Arc<Ready>>,
     keeps_stderr: bool,
@@ -45,6 +48,7 @@ impl Reporter {
         Ok(Arc::new(Reporter {
             // The daemon changes its directory.
             store: std::path::absolute(&args.store).unwrap_or_else(|_| args.store.clone()),
+            leaves_store_alone: AtomicBool::new(false),
             is_main_process: parent.is_none() || args.supervise,
             parent,
             keeps_stderr: args.keep_stderr,
@@ -62,12 +66,19 @@ impl Reporter {
         open.zip(&self.log_path).any(|(open, path)| !is_same_file(open, path))
     }
 
+    /// Writes no more progress to the store's lock file.
+    pub(super) fn leave_store_alone(&self) {
+        self.leaves_store_alone.store(true, Ordering::Relaxed);
+    }
+
     /// Runs `work`, and reports its long steps to everybody.
     pub(super) fn during<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         let (reporter, mut note) = (Arc::clone(self), ProgressNote::new(&self.store));
         let listening = long_step::listen(move |phase, count| {
             reporter.progress(phase, count);
-            note.set(phase, count);
+            if !reporter.leaves_store_alone.load(Ordering::Relaxed) {
+                note.set(phase, count);
+            }
         });
         let done = work();
         drop(listening);

@@ -176,6 +176,8 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     let ago = |moment: Option<u64>| moment.map(|moment| since(moment, now_ms));
     let if_any = |n: u64| (n > 0).then_some(n);
     row("state", text_of(&status.state));
+    let opening = text_of(&status.stand_in).filter(|_| status.missing_drive.is_none());
+    row("stand-in", opening.map(|why| format!("{why}; until then gets miss, puts fail and removals wait")));
     let failure = |cause| {
         let since = ago(status.disk_error_ms).unwrap_or_default();
         match status.missing_drive {
@@ -184,7 +186,7 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
             ),
             None => format!(
                 "failed {since} ago: {cause}; values are misses and puts fail. If it does not recover, unmount, repair it \
-                 and mount again. With --serve-without-drive, a reload releases the drive without an unmount"
+                 and mount again. With --serve-without-drive, the mount releases the drive by itself"
             ),
         }
     };

@@ -46,6 +46,14 @@ impl Incarnation {
         Incarnation(self.0.wrapping_add(1))
     }
 
+    /// One for an interim daemon, if this one is the next to be given out. Other supervisors count only the regular daemons.
+    /// So it takes a number that those have passed, in a `random` lap whose slots are as far as can be from theirs.
+    pub(in crate::fuse) fn for_interim(self, random: u16) -> Self {
+        let passed = self.0.saturating_sub(2);
+        let lap = u64::from(random >> 1) << 8 | 0xff;
+        Incarnation(passed ^ lap << 7)
+    }
+
     pub(in crate::fuse) fn is_in_first_lap(self) -> bool {
         self.0 <= Self::LAST.0
     }

@@ -348,6 +348,11 @@ impl InheritedInodes {
         self.files.get(&number).copied()
     }
 
+    /// The number of the directory of an open file that the store lacks.
+    pub(in crate::fuse) fn parent_of_missing(&self, number: u64) -> Option<u64> {
+        self.missing_files.iter().find(|(missing, _)| *missing == number).map(|(_, place)| place.parent)
+    }
+
     /// The files that were open when the earlier daemon let go, by their numbers.
     pub(super) fn files(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.files.iter().map(|(number, id)| (*number, *id))

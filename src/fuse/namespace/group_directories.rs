@@ -15,11 +15,10 @@
 //! If a chmod or chown takes a directory away from the group, fencefs changes the value from `all` to `new`.
 
 use crate::error::{Error, Kind, Result};
+pub(super) use crate::format::layout::GROUP_DIRECTORIES;
 use crate::fuse::Fs;
 use crate::store::{NodeId, ROOT, SetAttr};
 
-/// The attribute of a tenant's directory. It has this name in the mount and on disk, where `off` is its absence.
-pub(super) const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
 const OFF: &[u8] = b"off";
 /// New directories are opened to the group.
 const NEW: &[u8] = b"new";

@@ -103,9 +103,33 @@ impl Connection {
             return None;
         }
         self.next = incarnation.following();
-        let (first_message, answer) = (self.first_message.clone(), self.answer.clone());
-        let known = format!("/proc/{}/fd/{}", std::process::id(), self.known.as_raw_fd());
-        Some(ConnectionInfo { incarnation, connection: self.number, first_message, answer, known })
+        Some(self.info_for(incarnation))
+    }
+
+    /// The same for a daemon before which an interim daemon may serve. It never gets the number of a first daemon.
+    pub(crate) fn hand_after_interim(&mut self) -> Option<ConnectionInfo> {
+        let mut handed = self.hand()?;
+        if handed.incarnation == Incarnation::default() {
+            handed.incarnation = self.next;
+            self.next = self.next.following();
+        }
+        Some(handed)
+    }
+
+    /// What an interim daemon gets.
+    pub(crate) fn hand_to_interim(&self) -> ConnectionInfo {
+        self.info_for(self.next.for_interim(uuid::Uuid::new_v4().as_u128() as u16))
+    }
+
+    /// Describes the connection as it is now, for one of its daemons.
+    pub(crate) fn info_for(&self, incarnation: Incarnation) -> ConnectionInfo {
+        ConnectionInfo {
+            incarnation,
+            connection: self.number,
+            first_message: self.first_message.clone(),
+            answer: self.answer.clone(),
+            known: format!("/proc/{}/fd/{}", std::process::id(), self.known.as_raw_fd()),
+        }
     }
 
     /// Notes what its first daemon answered the kernel, which every later one must stand by.
@@ -127,7 +151,12 @@ impl Connection {
 
     /// Whether its daemon has let go of it in order, or is about to.
     pub fn was_let_go(&self) -> bool {
-        journal::has_ended(&self.known)
+        Connection::is_let_go(&self.known)
+    }
+
+    /// The same for the connection that has this journal.
+    pub(crate) fn is_let_go(known: &File) -> bool {
+        journal::has_ended(known)
     }
 
     /// Closes it without ending it, for another supervisor keeps it too.

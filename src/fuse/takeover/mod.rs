@@ -15,6 +15,7 @@
 //! answers, and the dead one is detached: no moment shows the directory below.
 
 pub(super) mod connection;
+pub(super) mod held;
 pub(super) mod release;
 mod sweep;
 pub(super) mod take;

@@ -253,6 +253,7 @@ impl ReleasePlan {
             fs.workers.fences().abandon(SETTLE_WAIT);
             fs.streams.abandon(SETTLE_WAIT);
             fs.settle(SETTLE_WAIT);
+            fs.held.pass_on();
             if kernel::lacks(Feature::Resend) {
                 fs.gate.refuse(fs);
             }

@@ -114,6 +114,11 @@ impl VirtualIno {
         self.what == VirtualFile::Control
     }
 
+    /// Whether the file reads or changes the ledger of removals.
+    pub(super) fn needs_ledger(self) -> bool {
+        matches!(self.what, VirtualFile::Control | VirtualFile::Requests | VirtualFile::Fleet)
+    }
+
     pub(super) fn is_by_key(self) -> bool {
         self.what == VirtualFile::ByKey
     }

@@ -13,7 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use super::superseded::OpeningStore;
 use crate::error::{Error, Kind, Result};
+use crate::key::{Key, Tenant};
 use crate::os::{self, Timespec};
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
@@ -94,7 +96,9 @@ struct State {
 #[derive(Default)]
 pub(in crate::store) struct Health {
     state: Mutex<State>,
-    /// Set if the store is a stand-in (`namespace/stand_in.rs`).
+    /// Set if the store stands in for one that is being opened (`namespace/stand_in.rs`).
+    pub(in crate::store) opening: OnceLock<OpeningStore>,
+    /// Set if the store stands in for a drive that cannot serve.
     pub(in crate::store) missing_drive: OnceLock<MissingDrive>,
     is_failed: AtomicBool,
     has_loss: AtomicBool,
@@ -105,6 +109,15 @@ pub(in crate::store) struct Health {
 }
 
 impl Health {
+    pub(in crate::store) fn is_stand_in(&self) -> bool {
+        self.missing_drive.get().is_some() || self.opening.get().is_some()
+    }
+
+    /// In the stand-in of a store that is being opened, notes that a key is about to be written or unlinked.
+    pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key, true))
+    }
+
     pub(in crate::store) fn is_failed(&self) -> bool {
         self.is_failed.load(Ordering::SeqCst)
     }

@@ -14,6 +14,7 @@ mod read_ahead;
 pub(super) mod ready_files;
 pub(super) mod record_attribute;
 pub(super) mod spare;
+pub(super) mod superseded;
 pub(super) mod top_mode;
 pub(super) mod trash;
 

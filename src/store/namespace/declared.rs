@@ -259,7 +259,7 @@ impl Store {
         Ok(changes)
     }
 
-    pub(super) fn tenant_settings(&self, tenant: &Tenant) -> Result<TenantSettings> {
+    fn tenant_settings(&self, tenant: &Tenant) -> Result<TenantSettings> {
         let stored =
             self.records().tenant_epoch(tenant)?.top.with(|top| TenantSettings::read(top, tenant))?;
         // After a failed write, the disk can have other limits than those in force.
@@ -280,7 +280,7 @@ impl Store {
     }
 
     /// Sets all but the limits. It writes only what differs, so an unchanged file needs no space on the disk.
-    pub(super) fn set_directory(
+    fn set_directory(
         &self,
         tenant: &Tenant,
         new: TenantSettings,

@@ -9,6 +9,7 @@ pub(super) mod misfits;
 pub mod names;
 pub(super) mod noted_rename;
 pub(super) mod on_demand;
+pub(super) mod outline;
 mod relocation;
 mod rename;
 mod stand_in;

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
+use crate::format::layout;
 use crate::store::disk::health::{DiskStatus, probe};
 use crate::store::index::{Node, NodeId, NodeState};
 use crate::store::threads::worker::start_thread;
@@ -55,7 +56,9 @@ impl Store {
         let health = self.disk.health();
         self.disk.look_for_hidden_quota();
         let (known, needs_recovery) = (health.errors(), health.is_failed() || health.has_loss());
-        let probed = probe(self.disk.data()).inspect_err(|e| health.fail(e));
+        let probed = probe(self.disk.data()).and_then(|()| self.require_part(layout::DATA));
+        let probed = probed.inspect_err(|e| health.fail(e));
+        self.errors.note_work("the store is damaged", &self.require_parts());
         if needs_recovery && probed.is_ok() {
             if self.horizon.recover(known) {
                 log::warn!("the store's disk works again");
@@ -80,6 +83,25 @@ impl Store {
             self.note_disk_cause(&failure.cause, true);
         }
         health.note_checked();
+    }
+
+    /// Has the disk checked now.
+    pub(crate) fn request_disk_check(&self) {
+        self.disk.health().request_check();
+    }
+
+    /// Fails if somebody has deleted a part of the open store.
+    pub(crate) fn require_parts(&self) -> Result<()> {
+        let parts = [layout::DATA, layout::SUPERBLOCK, layout::LEDGER, layout::LOCK];
+        parts.into_iter().try_for_each(|part| self.require_part(part))
+    }
+
+    /// An error of the disk is left for the probe to find.
+    fn require_part(&self, name: &str) -> Result<()> {
+        let Ok(None) = self.root.dir.stat(name) else { return Ok(()) };
+        let store = self.path().display();
+        let why = format!("{store}/{name} was deleted (for a new store, empty {store} and mount or reload)");
+        Err(Error::new(Kind::Corrupt, why))
     }
 
     /// Makes the kernel drop its cached entries of values, so that a test for a key's existence misses too.

@@ -36,6 +36,7 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_keeper(root, settings, pending, progress)?;
+        store.replace_superseded(None)?;
         store.removing().count_old_trash();
         store.start_keeper()?;
         Ok(store)

@@ -126,6 +126,8 @@ pub struct StoreStatus {
     pub tenants: Vec<TenantStatus>,
 }
 
+/// The state of a stand-in whose store is being opened.
+pub(crate) const OPENING: &str = "opening";
 /// The state of a store whose disk has failed.
 pub(crate) const DISK_FAILED: &str = "disk_failed";
 
@@ -188,7 +190,11 @@ impl Store {
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
         StoreStatus {
             storage_id: self.root.storage.identity().to_string(),
-            state: if has_no_disk { DISK_FAILED } else { state_name(scopes.all()) },
+            state: match self.opening_store() {
+                Some(_) => OPENING,
+                None if has_no_disk => DISK_FAILED,
+                None => state_name(scopes.all()),
+            },
             quota_bytes: self.capacity().quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,

@@ -67,7 +67,7 @@ impl Capacity<'_> {
 
     /// A file of `bytes` that may have `most_bytes`, and of which nothing else is known.
     pub(super) fn growth_to(&self, bytes: u64, most_bytes: u64) -> Growth {
-        let is_in_stand_in = self.disk.health().missing_drive.get().is_some();
+        let is_in_stand_in = self.disk.health().is_stand_in();
         Growth { bytes, most_bytes, is_in_stand_in, ..Growth::default() }
     }
 

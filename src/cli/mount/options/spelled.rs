@@ -11,6 +11,7 @@ use clap::{Arg, ArgMatches};
 
 use super::table::{self, Reach, Shown};
 use crate::cli::mount::args::{self, WatchdogLimit};
+use crate::config;
 use crate::supervision::state::Options;
 
 /// Tells a daemon that its mountpoint is sealed.
@@ -68,11 +69,15 @@ pub(in crate::cli::mount) fn supervised(argv: &[OsString]) -> Options {
     let (place, words) = argv.split_at(argv.len().min(3));
     let is_daemons =
         |word: &&OsString| !matches!(table::of_word(word).reach, Reach::Supervisor | Reach::Both);
+    let value_of =
+        |prefix: &str| words.iter().find_map(|word| word.as_bytes().strip_prefix(prefix.as_bytes()));
+    let text_of = |prefix| std::str::from_utf8(value_of(prefix)?).ok();
     Options {
         argv: place.iter().chain(words.iter().filter(is_daemons)).cloned().collect(),
-        watchdog: words
-            .iter()
-            .find_map(|word| args::watchdog(word.to_str()?.strip_prefix("--watchdog=")?).ok()?.0),
+        watchdog: text_of("--watchdog=").and_then(|text| args::watchdog(text).ok()?.0),
+        max_wait: text_of("--max-wait=").and_then(|text| config::parse_fence_wait(text).ok()),
+        may_lack_drive: words.iter().any(|word| word == "--serve-without-drive")
+            && value_of("--require-drive=").is_some_and(|drive| !drive.is_empty()),
     }
 }
 

@@ -57,7 +57,7 @@ fn copies(args: &MountArgs) -> bool {
 
 /// Each row begins with the long names of the options that it describes.
 const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
-    ("help foreground reload ready-pipe handed trial keep-stderr", Typed, Ignored, Nobody),
+    ("help foreground reload ready-pipe handed interim trial keep-stderr", Typed, Ignored, Nobody),
     ("options", Typed, KERNEL, Everybody),
     ("preset no-make-mountpoint no-seal-mountpoint no-defer-temp-files", Command, Ignored, Nobody),
     ("no-supervise", Command, Fixed("--supervise", |_, new| new.no_supervise), Nobody),
@@ -78,7 +78,7 @@ const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
     ("evict evict-queues evict-lifetime evict-ghosts order-interval", Daemon, Changes, Everybody),
     ("durability checksum direct-io defer-temp-files event-loops no-keep-awake", Daemon, Changes, Everybody),
     (
-        "fence-wait uid gid file-mode dir-mode log-level serve-without-drive no-lending",
+        "fence-wait uid gid file-mode dir-mode log-level serve-without-drive max-wait no-lending",
         Daemon,
         Changes,
         Everybody,

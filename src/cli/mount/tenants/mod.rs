@@ -6,7 +6,7 @@
 pub(super) mod in_place;
 
 use super::args::MountArgs;
-use crate::channels::launch::APPLIES_TENANTS;
+use crate::channels::launch::{self, APPLIES_TENANTS};
 use crate::cli::complain;
 use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
@@ -18,8 +18,9 @@ use crate::store::namespace::declared::check_for_empty_store;
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
     let Some(path) = &args.tenants else { return Ok(None) };
     let file = TenantsFile::read(path)?;
-    // An existing store has a quota and reserves of its own, which the daemon checks.
-    let quota_bytes = if mountpoint::is_store(&args.store) { u64::MAX } else { args.quota_bytes()? };
+    // An existing store has a quota and reserves of its own, which the daemon checks. An optional drive may be a smaller replacement.
+    let has_own_quota = args.optional_drive().is_some() || mountpoint::is_store(&args.store);
+    let quota_bytes = if has_own_quota { u64::MAX } else { args.quota_bytes()? };
     check_for_empty_store(&file, quota_bytes)?;
     Ok(Some(file))
 }
@@ -42,6 +43,7 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
 /// The file that a starting daemon has yet to apply.
 pub(super) struct PendingTenants {
     file: Result<Option<TenantsFile>>,
+    pub(super) text: Option<String>,
     /// `None` under a supervisor of version 0.3, which does not tell a reload from a restart. The mount must survive the latter.
     applies: Option<bool>,
     /// Whether the mount goes on with its old daemon if this one fails.
@@ -50,22 +52,20 @@ pub(super) struct PendingTenants {
 
 impl PendingTenants {
     pub(super) fn of_daemon(args: &MountArgs, continues_mount: bool) -> PendingTenants {
-        let applies = match args.handed {
-            Some(_) => std::env::var(APPLIES_TENANTS).ok().and_then(|word| word.parse().ok()),
+        let applies = match args.connection() {
+            Some(_) => launch::flag(APPLIES_TENANTS),
             None => Some(true),
         };
-        PendingTenants { file: read(args), applies, continues_mount }
+        let file = read(args);
+        let text = file.iter().flatten().next().map(|file| file.text.clone());
+        PendingTenants { file, text, applies, continues_mount }
     }
 
-    pub(super) fn text(&self) -> Option<String> {
-        Some(self.file.as_ref().ok()?.as_ref()?.text.clone())
-    }
-
-    pub(super) fn apply(self, store: &Store) -> Result<()> {
-        // A stand-in may be new, and then has none of the settings.
-        let is_stand_in = store.missing_drive().is_some();
-        if self.applies == Some(false) && !is_stand_in {
-            self.file.iter().flatten().for_each(|file| store.note_declared(file));
+    /// Only the first call does anything. `lacks_settings` says that `store` is a stand-in which knows nothing of the real one.
+    pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
+        let file = std::mem::replace(&mut self.file, Ok(None));
+        if self.applies == Some(false) && !lacks_settings {
+            file.iter().flatten().for_each(|file| store.note_declared(file));
             return Ok(());
         }
         let declare = |file: TenantsFile| {
@@ -75,7 +75,7 @@ impl PendingTenants {
             }
             store.declare_tenants(&file, &|_, _| {})
         };
-        match self.file.and_then(|file| file.map_or(Ok(()), declare)) {
+        match file.and_then(|file| file.map_or(Ok(()), declare)) {
             Err(e) if self.applies != Some(true) => {
                 let message = format!("the tenants stay as they were: {e}");
                 log::error!("{message}");

@@ -1,0 +1,130 @@
+//! `--max-wait`: a stand-in serves while the store is being opened.
+
+use super::on_a_host;
+use crate::machine::can_hand_over;
+
+/// Between `hold` and `release`, a daemon stays at the end of its scan. `waits COMMAND` starts a command, and returns once the
+/// stand-in holds its request. `have_waited` expects that all such commands have succeeded.
+const SLOW_STORE: &str = r#"
+export FAILPOINT_BARRIERS=$(md5sum <<< $W | cut -c -16) FAILPOINTS=release.at_once=return
+start() { $F mount $S $R --preset engines --no-keep-awake --max-wait 0s --log-file $W/log "$@"; }
+hold() {
+    python3 -c "import socket, time
+barrier = socket.socket(socket.AF_UNIX); barrier.bind('\x00$FAILPOINT_BARRIERS/${1:-start.opened}'); barrier.listen()
+print(flush=True); time.sleep(100)" >&5 & holder=$!; read -rt 30 -u 5
+}
+becomes() { timeout 60 sh -c "until $F status $R | grep -q '^state  *$1'; do sleep 0.02; done" 2> /dev/null; }
+release() { stop $holder; becomes ready; }
+crash() { hold; kill -9 $(cat $S/lock); becomes opening; }
+put() { head -c 1M /dev/zero > $1; }
+as() { setpriv --reuid $1 --regid $1 --clear-groups "${@:2}"; }
+waiting=()
+waits() {
+    "$@" & waiting+=($!)
+    for _ in 1 2 3; do
+        timeout 60 sh -c "until grep -qE 'request_wait|fuse_' /proc/$!/wchan; do test -e /proc/$!/exe || exit; sleep 0.02; done"
+        $F status $R > /dev/null
+    done
+}
+have_waited() { for job in "${waiting[@]}"; do wait $job; done; }
+"#;
+
+#[track_caller]
+fn with_slow_store(script: &str) {
+    if can_hand_over() {
+        on_a_host(&format!("{SLOW_STORE}{script}"));
+    }
+}
+
+#[test]
+fn a_container_starts_during_the_first_scan_and_goes_on_afterwards() {
+    with_slow_store(
+        r#"start; becomes ready; install -d -m 700 -o 2000 $R/team $R/team/model; put $R/team/model/old
+           as 2000 sh -c "echo old > $R/team/model/config"; $F umount $R
+           printf '[new]\nowner = "3000"\n' > tenants
+           hold; start --tenants $W/tenants; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]; [ $(stat -c %u $R/new) = 3000 ]
+           container $R/team; engine=$!; V=/proc/$!/root/$W/volume
+           [ ! -e $V/model/old ]; as 2000 sh -ec "mkdir $R/team/model $R/team/other; echo new > $R/team/model/config"
+           fails 1 'No space' put $V/model/block.tmp; timeout 60 rm -f $V/model/block.tmp
+           fails 1 'No space' put $V/model/old
+           $F status $R | grep 'being opened'; grep -x 'fencefs_store_opening 1' $R/.fencefs/metrics
+           $F doctor $R > said || true; grep 'a stand-in serves' said
+           release; [ $(cat $V/model/config) = new ]; [ $(stat -c %s $V/model/old) = 1048576 ]; put $V/other/block
+           [ "$(stat -c '%u %a' $V/model)" = '2000 700' ]; $F status $R --check
+           stop $engine; $F umount $R; $F fsck $S"#,
+    );
+}
+
+#[test]
+fn calls_that_a_miss_would_answer_wrongly_wait_and_hold_up_nobody() {
+    with_slow_store(
+        r#"start; becomes ready; mkdir -p $M/a/b $M/empty $R/listed $R/cleared $R/pool; $F quota $R --tenant pool 9MiB --evict never
+           for key in $M/flat $M/a/b/deep $M/spared $R/{listed,cleared,pool}/key; do echo old > $key; done
+           crash
+           waits rm -f $M/flat; waits unlink $M/a/b/deep; waits rmdir $M/empty; waits chmod 750 $R/cleared
+           waits sh -c "exec ls $R/listed > names"; waits sh -c "exec cat $R/pool/key > value"
+           waits sh -c "echo remove-all tenant=cleared > $R/.fencefs/control"
+           timeout 60 sh -ec "[ ! -e $M/spared ]; echo new > $M/config; echo new > $R/listed/key"
+           waits unlink $M/spared; stop $!; unset 'waiting[-1]'
+           release; have_waited
+           [ "$(echo $(ls $M $M/a/b | grep -v :))" = 'a config spared' ]; [ ! -e $R/cleared/key ]
+           [ $(cat names) = key ]; [ $(cat value) = old ]; [ $(stat -c %a $R/cleared) = 750 ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn an_overwritten_value_stays_away_even_if_the_mount_ends_in_the_scan() {
+    with_slow_store(
+        r#"start; becomes ready; for key in written renamed unlinked refused kept; do echo old > $M/$key; done
+           supervisor=$(ps -o ppid= $(cat $S/lock)); crash
+           echo new > $M/written; echo new > $M/a.tmp; mv $M/a.tmp $M/renamed; echo new > $M/unlinked; rm $M/unlinked
+           fails 1 'No space' put $M/refused; rm -f $M/refused
+           kill $supervisor; tail -s 0.02 --pid $supervisor -f /dev/null; stop $holder; fails 32 'not a mountpoint' mountpoint $R
+           $F mount $S $R; [ $(ls $M) = kept ]; [ ! -e $S/superseded ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn nobody_writes_through_the_stand_in_where_the_store_forbids_it() {
+    with_slow_store(
+        r#"start; becomes ready; chmod 1777 $M; install -d -m 700 -o 2000 $M/private; as 2000 sh -c "echo old > $M/owned"
+           $F umount $R; hold; start
+           as 3000 sh -ec "mkdir -p $M/private/planted; echo new > $M/private/key; echo new > $M/owned; echo new > $M/own"
+           release; [ -z "$(ls $M/private)" ]; [ ! -e $M/owned ]; [ $(cat $M/own) = new ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn the_stand_in_serves_while_the_old_daemon_closes_the_store() {
+    with_slow_store(
+        r#"start; becomes ready; mkdir $M/model; put $M/model/key; container $M/model; engine=$!; V=/proc/$!/root/$W/volume
+           for how in --reload --take-over; do
+               hold checkpoint.begin; start $how & upgrade=$!
+               becomes opening; [ ! -e $V/key ]; echo $how > $V/config
+               interim=$(pgrep -f -- "$S $R .*--interim"); kill -9 $interim; tail -s 0.02 --pid $interim -f /dev/null
+               becomes opening; [ $(cat $V/config) = $how ]
+               release; wait $upgrade; [ -e $V/key ]; [ $(cat $V/config) = $how ]
+           done
+           stop $engine; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_reload_and_an_unmount_wait_for_the_scan() {
+    with_slow_store(
+        r#"start; becomes ready; put $M/key; crash; start --reload --size 50MiB & reload=$!
+           release; wait $reload; $F status $R | grep '50 MiB'
+           crash; timeout 60 sh -c "while flock -n $S/lock true; do sleep 0.02; done"; $F umount $R & unmount=$!
+           timeout 60 sh -c "while grep -q ' $R ' /proc/self/mountinfo; do sleep 0.02; done"
+           stop $holder; wait $unmount; umount disk
+           fails 2 'needs --supervise' start --no-supervise"#,
+    );
+}
+
+#[test]
+fn a_storm_finds_no_outdated_byte_through_a_hundred_changes() {
+    let storm = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/host/stand_in_storm.py");
+    with_slow_store(&format!(
+        "start; becomes ready; python3 {storm} $S $R; $F status $R --check; $F umount $R; $F fsck $S"
+    ));
+}

@@ -1,0 +1,178 @@
+//! Checks whether a drive can serve. A process of its own does that, since a thread that a hung drive holds keeps its
+//! process from ending.
+
+use std::io::Read;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use super::drive;
+use crate::cli::{cannot, print};
+use crate::config::format_size;
+use crate::error::{Error, Kind, Result};
+use crate::os::mountinfo::{self, MountEntry};
+use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
+use crate::store::StoreRoot;
+
+/// A drive hangs if a check has taken this long while the drive has completed no write. The default watchdog waits longer.
+const HANG_LIMIT: Duration = Duration::from_secs(15);
+
+/// Print why a drive cannot serve a store (started by `mount`)
+#[derive(Debug, Clone, Args)]
+pub(in crate::cli) struct Drive {
+    /// Where the drive should be mounted
+    pub(super) path: PathBuf,
+    /// The store, which need not exist yet
+    pub(super) store: PathBuf,
+    /// The bytes of --min-free, unless that is a share
+    pub(super) min_free_bytes: u64,
+}
+
+/// Why a drive cannot serve.
+#[derive(Debug, Clone)]
+pub(super) struct Fault {
+    pub(super) cause: String,
+    /// Whoever touches the drive may hang too.
+    pub(super) may_hang: bool,
+}
+
+impl Drive {
+    /// `fencefs check-drive`.
+    pub(in crate::cli) fn print_fault(&self) -> Result<()> {
+        self.check_here().or_else(|e| print(e.to_string()))
+    }
+
+    fn check_here(&self) -> Result<()> {
+        drive::require(&self.path, &self.store)?;
+        drive::refuse_bind_mount(&self.path)?;
+        let existing = self.store.ancestors().find(|dir| !matches!(dir.try_exists(), Ok(false)));
+        let existing = existing.unwrap_or(&self.path);
+        if let Err(e) = StoreRoot::probe_disk(existing)
+            && e.is_of_disk()
+        {
+            return Err(e);
+        }
+        require_room(self.min_free_bytes, size_of_filesystem(existing)?)
+    }
+
+    /// Checks the drive, and gives up when it hangs, or after `limit`.
+    pub(super) fn fault(&self, limit: Duration) -> Option<Fault> {
+        let Ok(mut check) = Check::start(self) else {
+            return self.check_here().err().map(|e| Fault { cause: e.to_string(), may_hang: false });
+        };
+        let began = Instant::now();
+        while !check.has_ended(Duration::from_millis(100)) {
+            if check.clock.has_run_out() || began.elapsed() >= limit {
+                return Some(Fault { cause: self.hangs(), may_hang: true });
+            }
+        }
+        check.cause().map(|cause| Fault { cause, may_hang: false })
+    }
+
+    /// The cause for a drive that hangs.
+    pub(super) fn hangs(&self) -> String {
+        format!("the drive {} hangs (the kernel's log may say why)", self.path.display())
+    }
+
+    /// The filesystem that is mounted there now.
+    pub(super) fn mount(&self) -> Option<MountEntry> {
+        mountinfo::at(&self.path).ok()?
+    }
+}
+
+pub(super) fn size_of_filesystem(dir: &Path) -> Result<u64> {
+    let disk = rustix::fs::statvfs(dir).map_err(cannot("find the size of the filesystem of", dir))?;
+    Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
+}
+
+/// Refuses a `--min-free` that leaves nothing of the disk.
+pub(super) fn require_room(min_free_bytes: u64, disk_bytes: u64) -> Result<()> {
+    if min_free_bytes < disk_bytes || min_free_bytes == 0 {
+        return Ok(());
+    }
+    let why = format!(
+        "--min-free of {} leaves no room on the store's filesystem of {}",
+        format_size(min_free_bytes),
+        format_size(disk_bytes)
+    );
+    Err(Error::new(Kind::Invalid, why))
+}
+
+/// A check that is under way.
+pub(super) struct Check {
+    child: Child,
+    process: Option<OtherProcess>,
+    pub(super) clock: HangClock,
+}
+
+impl Check {
+    pub(super) fn start(drive: &Drive) -> Result<Check> {
+        let mut command = Command::new(OWN_PROGRAM);
+        command.arg0("fencefs").arg("check-drive").args([&drive.path, &drive.store]);
+        command.arg(drive.min_free_bytes.to_string());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let child = command.spawn().map_err(cannot("check the drive", &drive.path))?;
+        Ok(Check { process: OtherProcess::open(child.id()), child, clock: HangClock::start(drive) })
+    }
+
+    pub(super) fn has_ended(&self, wait: Duration) -> bool {
+        self.process.as_ref().is_none_or(|process| process.has_ended(wait))
+    }
+
+    /// What a check that has ended has found.
+    pub(super) fn cause(mut self) -> Option<String> {
+        let mut cause = String::new();
+        self.child.stdout.take()?.read_to_string(&mut cause).ok()?;
+        Some(cause).filter(|cause| !cause.is_empty())
+    }
+}
+
+impl Drop for Check {
+    fn drop(&mut self) {
+        drop(self.child.kill());
+        drop(self.child.try_wait());
+    }
+}
+
+/// Tells a drive that hangs from one that is only busy.
+pub(super) struct HangClock {
+    device: Option<(u32, u32)>,
+    writes: Option<u64>,
+    looked_at: Instant,
+    silence: Duration,
+}
+
+impl HangClock {
+    pub(super) fn start(drive: &Drive) -> HangClock {
+        let device = drive.mount().map(|mount| mount.device);
+        let writes = device.and_then(completed_writes);
+        HangClock { device, writes, looked_at: Instant::now(), silence: Duration::ZERO }
+    }
+
+    /// Whether the drive has completed no write for the limit. Call it at least every two seconds.
+    pub(super) fn has_run_out(&mut self) -> bool {
+        // A longer gap means that this process was frozen.
+        self.silence += self.looked_at.elapsed().min(Duration::from_secs(2));
+        self.looked_at = Instant::now();
+        let writes = self.device.and_then(completed_writes);
+        if writes != self.writes {
+            self.writes = writes;
+            self.silence = Duration::ZERO;
+        }
+        self.silence >= hang_limit()
+    }
+}
+
+fn hang_limit() -> Duration {
+    fail::fail_point!("drive.hangs_soon", |_| HANG_LIMIT / 5);
+    HANG_LIMIT
+}
+
+/// The fifth field of a block device's statistics. Btrfs shows no such device.
+fn completed_writes((major, minor): (u32, u32)) -> Option<u64> {
+    let statistics = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+    statistics.split_whitespace().nth(4)?.parse().ok()
+}

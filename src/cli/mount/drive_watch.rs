@@ -1,0 +1,137 @@
+//! `--serve-without-drive`: the threads that notice when a drive stops serving, and when it can serve again.
+
+use std::sync::mpsc::channel;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use super::drive_check::{Check, Drive, HangClock};
+use super::outline_file::OutlineFile;
+use crate::channels::pipe::Ready;
+use crate::channels::signals;
+use crate::error::Result;
+use crate::os::Timespec;
+use crate::store::{Store, StoreRoot};
+use crate::supervision::serving::RETRY_PAUSE;
+use crate::supervision::supervised;
+use crate::sync::spawn;
+
+const THREAD: &str = "fencefs-drive";
+const TICK: Duration = Duration::from_secs(1);
+/// The time between two checks of a drive that does not serve.
+const CHECK_PAUSE: Duration = Duration::from_secs(2);
+/// A drive that serves gets a test write at every so many ticks.
+const TICKS_FOR_A_WRITE: u64 = 5;
+/// How long a failed disk may take to recover. Releasing it costs a scan.
+const FAILURE_MS: u64 = 3000;
+
+/// The daemon's store, once it is open.
+pub(super) type WatchedStore = Arc<OnceLock<Weak<Store>>>;
+
+/// Tells the supervisor if the drive fails or hangs, or the store is deleted. The watch ends when the result is dropped.
+pub(super) fn watch_for_outage(
+    drive: Drive,
+    outline: Arc<OutlineFile>,
+    supervisor: Arc<Ready>,
+) -> Result<WatchedStore> {
+    let watched = WatchedStore::default();
+    let for_checks = Arc::downgrade(&watched);
+    let for_report = Arc::downgrade(&watched);
+    let (tell, results) = channel();
+    let checked = drive.clone();
+    spawn(THREAD, move || {
+        for tick in 1.. {
+            std::thread::sleep(TICK);
+            let Some(store) = for_checks.upgrade().map(|watched| open_store(&watched)) else { return };
+            drop(tell.send(check(&checked, store.as_deref(), tick % TICKS_FOR_A_WRITE == 0)));
+        }
+    })?;
+    spawn(THREAD, move || {
+        let mut clock = None;
+        let cause = loop {
+            match results.recv_timeout(2 * TICK) {
+                _ if for_report.strong_count() == 0 => return,
+                Ok(Some(cause)) => break cause,
+                Ok(None) => clock = None,
+                Err(_) if clock.get_or_insert_with(|| HangClock::start(&drive)).has_run_out() => {
+                    break drive.hangs();
+                }
+                Err(_) => {}
+            }
+        };
+        if let Some(store) = for_report.upgrade().and_then(|watched| open_store(&watched)) {
+            outline.update_from_memory(store);
+        }
+        supervisor.outage(&cause);
+    })?;
+    Ok(watched)
+}
+
+fn open_store(watched: &WatchedStore) -> Option<Arc<Store>> {
+    watched.get()?.upgrade()
+}
+
+/// Why the drive cannot serve. A failure while the store is being opened ends the opening by itself.
+fn check(drive: &Drive, store: Option<&Store>, writes: bool) -> Option<String> {
+    let written = if writes { StoreRoot::probe_disk(&drive.store) } else { Ok(()) };
+    let store = store?;
+    if written.is_err() {
+        store.request_disk_check();
+    }
+    if let Err(e) = store.require_parts() {
+        return Some(e.to_string());
+    }
+    let failure = store.disk_status().failure?;
+    let has_lasted = Timespec::now().millis().abs_diff(failure.since_ms) >= FAILURE_MS;
+    has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
+}
+
+/// Asks the supervisor for a new daemon once the drive works, and tells `stand_in` why it does not. A drive that passes all
+/// its checks is tried only after `pause`.
+pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>) -> Result<()> {
+    let supervisor = supervised::supervisor()?;
+    let stand_in = Arc::downgrade(stand_in);
+    let note = move |cause: &str| {
+        let stand_in = stand_in.upgrade();
+        stand_in.as_ref().and_then(|it| it.missing_drive()).is_some_and(|drive| drive.note_cause(cause))
+    };
+    let report = note.clone();
+    let report = move |cause: &str| {
+        if report(cause) {
+            log::error!("the mount still serves without its drive: {cause}");
+        }
+    };
+    spawn(THREAD, move || {
+        let mut due = Instant::now() + pause;
+        while !supervisor.has_ended(CHECK_PAUSE) {
+            if let Some(cause) = check_patiently(&drive, &report) {
+                report(&cause);
+                due = Instant::now();
+            } else if Instant::now() >= due {
+                due = Instant::now() + RETRY_PAUSE;
+                note("the drive works, but no new daemon has taken the mount over yet (the log says why)");
+                if let Err(e) = supervisor.signal(signals::HAND_OVER) {
+                    log::error!("cannot ask for a daemon that uses the drive: {e}");
+                }
+            }
+        }
+    })
+}
+
+/// Waits for one check, since each further one would hang too. It gives up only if the drive is unmounted or replaced.
+fn check_patiently(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
+    let mount_id = || drive.mount().map(|mount| mount.id);
+    let checked_mount = mount_id();
+    let mut check = match Check::start(drive) {
+        Ok(check) => check,
+        Err(e) => return Some(e.to_string()),
+    };
+    while !check.has_ended(TICK) {
+        if mount_id() != checked_mount {
+            return Some(drive.hangs());
+        }
+        if check.clock.has_run_out() {
+            report(&drive.hangs());
+        }
+    }
+    check.cause()
+}

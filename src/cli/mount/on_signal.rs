@@ -1,0 +1,73 @@
+//! What a daemon does at a signal: it applies the tenants file, releases the mount or detaches it.
+
+use std::sync::Arc;
+
+use rustix::process::Signal;
+
+use super::outline_file::OutlineFile;
+use super::reporter::Reporter;
+use super::tenants::in_place::InPlace;
+use crate::channels::signals;
+use crate::cli::shared::containers;
+use crate::fuse::Stopper;
+use crate::os::mountinfo;
+use crate::supervision::place::MountPaths;
+use crate::supervision::supervised;
+
+/// What the signal thread acts on.
+pub(super) struct OnSignal {
+    pub(super) stopper: Stopper,
+    pub(super) in_place: InPlace,
+    pub(super) reporter: Arc<Reporter>,
+    pub(super) place: MountPaths,
+    /// Set if the daemon serves the store, and a stand-in may follow.
+    pub(super) outline: Option<Arc<OutlineFile>>,
+}
+
+impl OnSignal {
+    pub(super) fn obey(&mut self, signal: Signal) {
+        if self.stopper.has_left() {
+            // The mount may be another daemon's by now.
+        } else if signal == signals::RELOAD_IN_PLACE {
+            if let Err(e) = self.in_place.answer(&self.reporter) {
+                log::error!("cannot answer a reload: {e}");
+            }
+        } else if signal == signals::HAND_OVER || self.is_interim() {
+            self.hand_over();
+        } else if supervised::supervisor_runs_on() && self.has_volumes() {
+            log::warn!(
+                "signal {}: the mount has volumes, so a new daemon takes it over (to unmount, stop the supervisor)",
+                signal.as_raw()
+            );
+            self.hand_over();
+        } else {
+            log::info!("signal {}: unmounting", signal.as_raw());
+            self.reporter.service.stopping();
+            self.stopper.stop();
+        }
+    }
+
+    fn is_interim(&self) -> bool {
+        self.in_place.store.opening_store().is_some()
+    }
+
+    fn hand_over(&self) {
+        if let Some(outline) = &self.outline {
+            outline.update(&self.in_place.store, true);
+        }
+        self.reporter.during(|| self.stopper.leave());
+        // An interim daemon must make way even if it cannot do so in order, as when the mount is detached.
+        if self.is_interim() && !self.stopper.has_left() {
+            std::process::exit(1);
+        }
+    }
+
+    /// Whether a bind mount or a container would keep the connection after an unmount.
+    fn has_volumes(&self) -> bool {
+        let mounts = mountinfo::read().unwrap_or_default();
+        let own = mountinfo::topmost(&mounts, &self.place.mountpoint).filter(|m| m.is_of(&self.place.store));
+        let Some(own) = own else { return false };
+        let is_bound = mounts.iter().any(|other| other.device == own.device && other.id != own.id);
+        is_bound || containers::volumes(&mounts, own).iter().any(|volume| volume.mount.device == own.device)
+    }
+}

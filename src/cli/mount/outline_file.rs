@@ -1,0 +1,92 @@
+//! Keeps the store's outline in the supervisor's memory, where it outlives both the daemon and the drive.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::channels::memory;
+use crate::error::Result;
+use crate::os;
+use crate::store::{Outline, Store};
+use crate::supervision::supervised;
+use crate::sync::spawn;
+
+const THREAD: &str = "fencefs-outline";
+const LEAST_PAUSE: Duration = Duration::from_secs(2);
+/// The pause after an update is at least this many times as long as the update, up to [`LONGEST_PAUSE`].
+const PAUSE_FACTOR: u32 = 500;
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// How long the last update may wait for a lock that a thread on a hung drive holds.
+const LAST_UPDATE_WAIT: Duration = Duration::from_secs(2);
+
+/// The supervisor's file.
+pub(super) struct OutlineFile {
+    file: File,
+    /// What this process has read or written last.
+    last: Mutex<Arc<Outline>>,
+}
+
+impl OutlineFile {
+    /// `None` under a supervisor up to version 0.5.
+    pub(super) fn of_supervisor() -> Option<Arc<OutlineFile>> {
+        let file = supervised::file_of_supervisor(memory::OUTLINE)?;
+        Some(Arc::new(OutlineFile { file, last: Mutex::default() }))
+    }
+
+    /// The outline is empty if no daemon has written a whole one.
+    pub(super) fn read(&self) -> Arc<Outline> {
+        let bytes = os::read_all(&self.file).unwrap_or_default();
+        // The rest of a longer outline may follow.
+        let first = serde_json::Deserializer::from_slice(&bytes).into_iter::<Outline>().next();
+        let outline = Arc::new(first.and_then(|parsed| parsed.ok()).unwrap_or_default());
+        *self.last.lock() = Arc::clone(&outline);
+        outline
+    }
+
+    pub(super) fn write(&self, outline: Outline) {
+        let mut last = self.last.lock();
+        if **last == outline {
+            return;
+        }
+        match self.file.write_all_at(&serde_json::to_vec(&outline).unwrap_or_default(), 0) {
+            Ok(()) => *last = Arc::new(outline),
+            Err(e) => log::warn!("cannot save the list of tenants and directories for a stand-in: {e}"),
+        }
+    }
+
+    pub(super) fn update(&self, store: &Store, reads_disk: bool) {
+        let last = Arc::clone(&self.last.lock());
+        self.write(store.outline(&last, reads_disk && !store.is_disk_failed()));
+    }
+
+    /// Updates the outline of a store whose drive cannot serve.
+    pub(super) fn update_from_memory(self: Arc<Self>, store: Arc<Store>) {
+        let (done, is_done) = channel::<()>();
+        drop(spawn(THREAD, move || {
+            self.update(&store, false);
+            drop(done);
+        }));
+        _ = is_done.recv_timeout(LAST_UPDATE_WAIT);
+    }
+
+    /// Updates the outline for as long as the daemon `serves`, since that may crash at any moment.
+    pub(super) fn keep_up_to_date(
+        self: Arc<Self>,
+        store: &Arc<Store>,
+        serves: impl Fn() -> bool + Send + 'static,
+    ) -> Result<()> {
+        let store = Arc::downgrade(store);
+        spawn(THREAD, move || {
+            while let Some(store) = store.upgrade().filter(|_| serves()) {
+                let began = Instant::now();
+                self.update(&store, true);
+                drop(store);
+                std::thread::sleep((began.elapsed() * PAUSE_FACTOR).clamp(LEAST_PAUSE, LONGEST_PAUSE));
+            }
+        })
+    }
+}

@@ -1,0 +1,227 @@
+//! A daemon's start: it opens the store or a stand-in, and gets the connection from its supervisor.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::args::MountArgs;
+use super::drive_check::Drive;
+use super::drive_watch::{self, WatchedStore};
+use super::outline_file::OutlineFile;
+use super::reporter::Reporter;
+use super::stand_in::{self, StandIn};
+use crate::channels::launch::{self, Outage};
+use crate::cli::shared::{closing, mountpoint};
+use crate::config::{Coordinator, StoreSettings};
+use crate::control::removals::Removals;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::{MakeDirectory, Takeover};
+use crate::os::mountinfo::MountEntry;
+use crate::store::{NodeId, Outline, ROOT, Store, StoreRoot};
+use crate::supervision::place::MountPaths;
+use crate::supervision::serving::{Obstacle, Occasion, RETRY_PAUSE, Server, choose};
+use crate::supervision::setup::Audience;
+use crate::supervision::supervised;
+
+/// A daemon that has not opened anything yet.
+pub(super) struct Start<'a> {
+    args: &'a MountArgs,
+    reporter: &'a Arc<Reporter>,
+    pub(super) place: MountPaths,
+    /// The supervisor's connection. It is missing for as long as the daemon `waits_for_turn`.
+    pub(super) takeover: Option<Takeover>,
+    pub(super) waits_for_turn: bool,
+    /// The store has served this mount before. For a drive that has come back, the mount is a new one.
+    pub(super) continues_mount: bool,
+    occasion: Occasion,
+    drive: Option<Drive>,
+    /// Set if the mount can have a stand-in, and its supervisor keeps an outline.
+    pub(super) outline: Option<Arc<OutlineFile>>,
+    watched: Option<WatchedStore>,
+}
+
+/// What a daemon serves.
+pub(super) enum Served {
+    Store(Arc<Removals>),
+    /// The stand-in of an interim daemon.
+    Interim(StandIn),
+    /// The stand-in for a drive, and the least time until the drive is tried again.
+    WithoutDrive(StandIn, Drive, Duration),
+}
+
+impl Served {
+    pub(super) fn removals(&self) -> &Arc<Removals> {
+        match self {
+            Served::Store(removals) => removals,
+            Served::Interim(stand_in) | Served::WithoutDrive(stand_in, ..) => &stand_in.removals,
+        }
+    }
+
+    pub(super) fn is_stand_in(&self) -> bool {
+        !matches!(self, Served::Store(_))
+    }
+}
+
+impl<'a> Start<'a> {
+    /// Resolves the paths and checks the drive. Call it before the daemon changes its directory.
+    pub(super) fn new(args: &'a MountArgs, reporter: &'a Arc<Reporter>) -> Result<Start<'a>> {
+        if args.drive_fault().is_some() {
+            reporter.leave_store_alone();
+        }
+        let turn = args.handed.as_ref().and(launch::flag(launch::WAITS_FOR_TURN));
+        let take = |handed| reporter.during(|| supervised::take_connection(handed, &args.mountpoint));
+        let takeover = args.connection().filter(|_| turn.is_none()).cloned().map(take).transpose()?;
+        let place = match args.connection() {
+            // A supervisor has checked the place.
+            Some(_) => {
+                MountPaths { store: args.store.clone(), mountpoint: args.mountpoint.clone(), replaced: None }
+            }
+            None => mountpoint::prepare(&args.store, &args.mountpoint)?,
+        };
+        let follows_stand_in = args.connection().is_some() && stand_in::of_supervisor().is_some();
+        let continues_mount =
+            turn.unwrap_or(takeover.as_ref().is_some_and(Takeover::continues_mount) && !follows_stand_in);
+        let was_served = args.connection().is_some_and(|connection| connection.was_served());
+        let occasion = match launch::flag(launch::APPLIES_TENANTS) {
+            _ if !was_served && !follows_stand_in => Occasion::NewMount,
+            Some(true) if continues_mount => Occasion::Reload,
+            _ => Occasion::Restart,
+        };
+        let drive = args.drive_to_check();
+        let may_have_stand_in = args.connection().is_some() && (drive.is_some() || args.max_wait.is_some());
+        let outline = may_have_stand_in.then(OutlineFile::of_supervisor).flatten();
+        if args.max_wait.is_some() && outline.is_none() {
+            log::warn!(
+                "--max-wait has no effect until the supervisor of version 0.5 or older is replaced (restart the service, or use --take-over outside systemd)"
+            );
+        }
+        let waits_for_turn = turn.is_some();
+        Ok(Start {
+            args,
+            reporter,
+            place,
+            takeover,
+            waits_for_turn,
+            continues_mount,
+            occasion,
+            drive,
+            outline,
+            watched: None,
+        })
+    }
+
+    /// Opens what the daemon is to serve. Afterwards it has its supervisor's connection.
+    pub(super) fn open(&mut self, settings: &StoreSettings, coordinator: &Coordinator) -> Result<Served> {
+        if self.args.interim.is_some() {
+            return self.open_interim(settings.keep_awake);
+        }
+        let Some(drive) = self.drive.clone() else {
+            return self.open_store(settings, coordinator).map(Served::Store);
+        };
+        let outage = match self.args.drive_fault() {
+            Some(fault) => Outage::of_environment()
+                .unwrap_or(Outage { cause: fault.cause.clone(), pause: Duration::ZERO }),
+            None => match self.open_store(settings, coordinator) {
+                Ok(removals) => return Ok(Served::Store(removals)),
+                Err(e) => match choose(self.args.situation(self.occasion), obstacle_of(&e)) {
+                    Server::Store => return Err(e),
+                    Server::StandIn => Outage { cause: e.to_string(), pause: RETRY_PAUSE },
+                },
+            },
+        };
+        self.watched = None;
+        self.reporter.leave_store_alone();
+        self.take_turn()?;
+        let stand_in =
+            StandIn::for_drive(&drive.path, &outage.cause, &self.last_outline(), settings.keep_awake)?;
+        self.make_directories_on_use();
+        Ok(Served::WithoutDrive(stand_in, drive, outage.pause))
+    }
+
+    fn open_interim(&mut self, keep_awake: bool) -> Result<Served> {
+        let outline = self.last_outline().with_tenants_of(&self.place.store)?;
+        let stand_in = StandIn::while_opening(&self.place.store, &outline, keep_awake)?;
+        if let Some(file) = &self.outline {
+            file.write(outline);
+        }
+        self.make_directories_on_use();
+        Ok(Served::Interim(stand_in))
+    }
+
+    fn open_store(&mut self, settings: &StoreSettings, coordinator: &Coordinator) -> Result<Arc<Removals>> {
+        let reporter = self.reporter;
+        if let (Some(drive), Some(outline), Some(supervisor)) = (&self.drive, &self.outline, &reporter.parent)
+        {
+            self.watched = Some(drive_watch::watch_for_outage(
+                drive.clone(),
+                Arc::clone(outline),
+                Arc::clone(supervisor),
+            )?);
+        }
+        let mut tell = |phase: &str, count| reporter.progress(phase, count);
+        reporter.during(|| {
+            // A store that is locked, yet mounted nowhere, is being closed by its last daemon.
+            let is_in_the_way = |m: &MountEntry| self.args.handed.is_none() && !self.place.is_replaced(m);
+            let store = &self.place.store;
+            let root = closing::wait_telling(store, is_in_the_way, tell, || StoreRoot::lock(store))?;
+            Removals::open_without_keeper(root, settings, coordinator, &mut tell, |store| {
+                self.follow_stand_in(store)
+            })
+        })
+    }
+
+    /// Takes the connection, and gives the recovered store what programs have made or used without it.
+    fn follow_stand_in(&mut self, store: &Arc<Store>) -> Result<()> {
+        stall!("start.opened");
+        self.take_turn()?;
+        let outline = self.last_outline();
+        if outline.is_of_another(store) {
+            store.continue_outline(&outline);
+            self.make_directories_on_use();
+        }
+        match self.takeover.as_ref().and_then(|_| stand_in::of_supervisor()) {
+            Some(dir) => stand_in::take_over(store, dir, &outline)?,
+            None => store.replace_superseded(None)?,
+        }
+        if let Some(watched) = &self.watched {
+            watched.get_or_init(|| Arc::downgrade(store));
+        }
+        Ok(())
+    }
+
+    fn take_turn(&mut self) -> Result<()> {
+        if let Some(supervisor) = &self.reporter.parent
+            && self.waits_for_turn
+        {
+            let handed = supervisor.wait_for_turn()?.parse()?;
+            self.takeover = Some(supervised::take_connection(handed, &self.place.mountpoint)?);
+            self.waits_for_turn = false;
+        }
+        Ok(())
+    }
+
+    /// The outline of the store that served last. It is empty if that is not known.
+    pub(super) fn last_outline(&self) -> Arc<Outline> {
+        self.outline.as_ref().map(|file| file.read()).unwrap_or_default()
+    }
+
+    /// Has the mount make a directory that the outline lacks, when a program uses its inode from an earlier daemon.
+    fn make_directories_on_use(&mut self) {
+        let make = |store: &Arc<Store>, parent: NodeId, name: &[u8]| {
+            if parent != ROOT
+                && let Err(e) = store.make_implied(parent, name)
+            {
+                log::debug!("cannot make a directory that a program is using: {e}");
+            }
+        };
+        self.takeover = self.takeover.take().map(|it| it.keeping_missing(MakeDirectory(Box::new(make))));
+    }
+}
+
+/// Sorts the error of a store that did not open.
+fn obstacle_of(error: &Error) -> Obstacle {
+    match error.kind() {
+        Kind::Locked => Obstacle::Locked,
+        _ if error.is_of_disk() => Obstacle::Drive,
+        _ => Obstacle::Refused,
+    }
+}

@@ -1,0 +1,68 @@
+//! Requests that a stand-in leaves unanswered for the daemon that is opening the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fuser::Errno;
+use parking_lot::Mutex;
+
+use crate::os::calling_thread;
+use crate::os::kernel::{self, Feature};
+use crate::sync::spawn;
+
+/// How often to look for callers that were killed. The kernel lets no signal end a request that a daemon has read.
+const SIGNAL_POLL: Duration = Duration::from_millis(100);
+
+struct Held {
+    tid: u32,
+    fail: Box<dyn FnOnce(Errno) + Send>,
+}
+
+#[derive(Default)]
+struct State {
+    requests: Vec<Held>,
+    is_polled: bool,
+}
+
+/// The held requests of a mount.
+#[derive(Default)]
+pub(in crate::fuse) struct HeldRequests(Arc<Mutex<State>>);
+
+impl HeldRequests {
+    /// Holds the request of a thread. `fail` answers it with an error.
+    pub(in crate::fuse) fn hold(&self, tid: u32, fail: impl FnOnce(Errno) + Send + 'static) {
+        let mut state = self.0.lock();
+        state.requests.push(Held { tid, fail: Box::new(fail) });
+        if !state.is_polled {
+            let shared = Arc::clone(&self.0);
+            state.is_polled = spawn("fencefs-held", move || interrupt_stopped(&shared)).is_ok();
+        }
+    }
+
+    /// Leaves the requests to the next daemon. A kernel that cannot send them again retries a path after ESTALE.
+    pub(super) fn pass_on(&self) {
+        for held in self.0.lock().requests.drain(..) {
+            if kernel::lacks(Feature::Resend) {
+                (held.fail)(Errno::ESTALE);
+            } else {
+                // Dropping the reply would answer it.
+                std::mem::forget(held);
+            }
+        }
+    }
+}
+
+/// Ends the requests of callers that a signal has asked to stop, for as long as any request is held.
+fn interrupt_stopped(state: &Mutex<State>) {
+    loop {
+        std::thread::sleep(SIGNAL_POLL);
+        let mut state = state.lock();
+        for held in state.requests.extract_if(.., |held| calling_thread::is_asked_to_stop(held.tid)) {
+            (held.fail)(Errno::EINTR);
+        }
+        if state.requests.is_empty() {
+            state.is_polled = false;
+            return;
+        }
+    }
+}

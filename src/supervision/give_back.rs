@@ -1,0 +1,41 @@
+//! A supervisor that is stopped while its predecessor still runs gives the mount back, instead of unmounting it.
+//!
+//! That is a rollback in Kubernetes, which deletes the newer of a node's two pods.
+
+use std::time::{Duration, Instant};
+
+use crate::channels::offer::Predecessor;
+use crate::error::Result;
+
+/// How long the predecessor gets to claim the mount. That covers kubelet's first four pauses before a restart.
+const CLAIM_WAIT: Duration = Duration::from_secs(120);
+
+/// The wait for a predecessor's claim.
+#[derive(Default)]
+pub(super) struct GiveBack {
+    recalled_at: Option<Instant>,
+}
+
+impl GiveBack {
+    pub(super) fn has_recalled(&self) -> bool {
+        self.recalled_at.is_some()
+    }
+
+    /// Asks the predecessor to take the mount over, unless it was asked before.
+    pub(super) fn recall(&mut self, predecessor: &Predecessor) -> Result<()> {
+        if self.recalled_at.is_none() && self.may_come(predecessor) {
+            log::warn!("the supervisor from which the mount was taken still runs, so it gets the mount back");
+            self.recalled_at = Some(Instant::now());
+            predecessor.recall()?;
+        }
+        Ok(())
+    }
+
+    /// Whether the predecessor may yet claim the mount. One up to version 0.5 exits, and does so once kubelet has restarted it.
+    pub(super) fn may_come(&self, predecessor: &Predecessor) -> bool {
+        let runs = !predecessor.process.has_ended(Duration::ZERO);
+        let Some(recalled_at) = self.recalled_at else { return runs };
+        let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
+        (runs || is_in_pod) && recalled_at.elapsed() < CLAIM_WAIT
+    }
+}

@@ -1,0 +1,62 @@
+//! The rule for what serves a mount: while the store cannot, a stand-in does, as far as the options allow it.
+//!
+//! The supervisor, its daemons and their trials all ask [`choose`].
+
+use std::time::Duration;
+
+/// The time until a drive is tried again that passes its checks, but whose store did not open.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// What answers the mount's requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Server {
+    /// The store, however long that takes. If it does not open, the daemon's start fails.
+    Store,
+    StandIn,
+}
+
+/// The state of a mount, as far as it decides.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Situation {
+    /// `--serve-without-drive`, with a drive.
+    pub(crate) may_lack_drive: bool,
+    /// `--max-wait`.
+    pub(crate) bounds_wait: bool,
+    pub(crate) occasion: Occasion,
+}
+
+/// Why a daemon is started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) enum Occasion {
+    NewMount,
+    /// A reload or take-over of a store that works. If it fails, the store goes on with the old options.
+    Reload,
+    /// The last daemon has died, or has served a stand-in.
+    #[default]
+    Restart,
+}
+
+/// What keeps the store from serving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// It is being closed or opened.
+    Opening,
+    /// Its drive has failed or hangs, or the store is damaged or deleted.
+    Drive,
+    /// Another mount has it.
+    Locked,
+    /// It does not open for a reason that may lie in the options, such as a drive that is not mounted or an unreachable etcd.
+    Refused,
+}
+
+/// Decides what serves while the store has an obstacle.
+pub(crate) fn choose(situation: Situation, obstacle: Obstacle) -> Server {
+    let has_stand_in = match (obstacle, situation.occasion) {
+        (Obstacle::Opening, _) => situation.bounds_wait,
+        // A mistake in a command must not replace a store that works.
+        (Obstacle::Locked | Obstacle::Refused, Occasion::Reload) => false,
+        (Obstacle::Locked, Occasion::NewMount) => false,
+        _ => situation.may_lack_drive,
+    };
+    if has_stand_in { Server::StandIn } else { Server::Store }
+}
