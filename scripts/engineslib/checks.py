@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from engineslib import changes, images, manual, models, tenant
+from engineslib.outage import outage
 from engineslib.process import free_port, until
 from engineslib.router import Router
 from engineslib.servers import Answer, Lmcache, Paused, Vllm
@@ -439,5 +440,5 @@ def no_drive(session: Session) -> str:
 CHECKS: dict[str, Callable[[Session], str]] = {
     check.__name__.replace("_", "-"): check
     for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, retain, weights, names, lora, dtype,
-                  layout, pixels, read_once, hosts, drive, no_drive)
+                  layout, pixels, read_once, hosts, drive, no_drive, outage)
 }

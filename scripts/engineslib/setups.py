@@ -37,7 +37,7 @@ EVENTS = {"path": {"enable_kv_events": True}}
 NATIVE_PLUGIN = {"class_name": {"type": "native_plugin", "module_path": "fencefs.lmcache", "class_name": "FencefsConnector"}}
 README = Setup(Vllm, "README.md", "vllm serve", ())
 SETUPS = {
-    "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', BACKEND_CHECKS),
+    "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', (*BACKEND_CHECKS, "outage")),
     "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", ADAPTER_CHECKS, json=EVENTS),
     "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
     "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS),

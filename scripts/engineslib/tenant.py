@@ -73,17 +73,17 @@ def on_own_drive(binary: str, parent: str, name: str) -> Iterator[Tenant]:
 
 
 @contextlib.contextmanager
-def without_drive(mount: Mount) -> Iterator[Callable[[], None]]:
+def without_drive(mount: Mount, *more_options: str) -> Iterator[Callable[[], None]]:
     """Makes the mount anew, for a store whose drive is missing. Gives the function that brings the drive."""
     drive, store, options = f"{mount.base}/drive", mount.store, mount.options
 
     def bring() -> None:
-        make = "truncate -s 2G image && mkfs.ext4 -qF image && mount --mkdir -o loop image drive"
+        make = "rm -f image && truncate -s 2G image && mkfs.ext4 -qF image && mount --mkdir -o loop image drive"
         subprocess.run(make, shell=True, check=True, cwd=mount.base)
         assert until(mount.answers, 60), "the mount does not use the drive"
 
     mount.stop()
-    mount.store, mount.options = f"{drive}/store", [*options, "--require-drive", drive, "--serve-without-drive"]
+    mount.store, mount.options = f"{drive}/store", [*options, "--require-drive", drive, "--serve-without-drive", *more_options]
     try:
         mount.start()
         yield bring

@@ -56,14 +56,14 @@ pub(crate) fn is_reading(tid: u32) -> bool {
 pub(crate) enum Purpose {
     Unlink,
     RemoveDirectory,
-    /// opendir(3), which is told from other opens of a directory by its O_NONBLOCK.
+    /// opendir(3) or fts(3). Their flags tell them from other opens of a directory, such as those of `mkdir -p`.
     List,
     Other,
 }
 
 /// The purpose of a thread's system call; `None` if that cannot be known. It can wait, like [`system_call`].
 pub(crate) fn purpose(tid: u32) -> Option<Purpose> {
-    const OPENDIR: i32 = libc::O_DIRECTORY | libc::O_NONBLOCK;
+    const OPENDIR: i32 = libc::O_DIRECTORY | libc::O_NONBLOCK | libc::O_CLOEXEC;
     let (call, arguments) = system_call(tid)?;
     let has_flags = |at: usize, flags: i32| arguments.get(at).is_some_and(|it| *it as i32 & flags == flags);
     Some(match call {

@@ -21,6 +21,7 @@ const NO_KILL: &str = "a daemon that waits for the disk or for its turn is not k
 const RELOADS: u8 = 2;
 /// How often a daemon or a trial may fail in one history. That is enough to give up a connection.
 const FAILURES: u8 = 4;
+const FEW_FAILURES: u8 = 1;
 
 /// The options of reload `number`. Those of the mount have the number 0.
 /// In a mount that `has_stand_in`, the reload takes `--max-wait` away, as a downgrade does.
@@ -390,6 +391,11 @@ impl Model for Supervision {
 
     fn actions(&self, world: &World, moves: &mut Vec<Move>) {
         if world.has_exited || world.broken.is_some() {
+            return;
+        }
+        // With a stand-in, a history has either many failures or other commands, which keeps the states few.
+        let has_commands = world.reloads > 0 || world.successor != Successor::Absent;
+        if world.has_stand_in && has_commands && world.failures > FEW_FAILURES {
             return;
         }
         let (daemon, may_fail) = (world.daemon.as_ref(), world.failures < FAILURES);

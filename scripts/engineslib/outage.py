@@ -1,0 +1,77 @@
+"""The check that an engine never waits for the store."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+from clientslib.mount import Mount
+
+from engineslib import tenant
+from engineslib.process import until
+from engineslib.session import Session, assert_whole
+
+SCAN_SECONDS = 60
+MOST_DELAY_SECONDS = 3
+# A scan of so many keys lasts long enough to be paused.
+OTHER_KEYS = 20_000
+
+
+def _has_state(mount: Mount, state: str) -> bool:
+    with contextlib.suppress(OSError):
+        return f'"state":"{state}"' in Path(mount.mountpoint, ".fencefs/status").read_text().replace(" ", "")
+    return False
+
+
+def _is_scanning(daemon: int) -> bool:
+    with contextlib.suppress(OSError):
+        return any(name.read_text().startswith("fencefs-walk") for name in Path(f"/proc/{daemon}/task").glob("*/comm"))
+    return False
+
+
+def _crash_and_scan_slowly(mount: Mount) -> None:
+    """Kills the daemon, and pauses the next one in the middle of its scan."""
+    lock = Path(mount.store, "lock")
+    killed = int(lock.read_text())
+    os.kill(killed, signal.SIGKILL)
+    assert until(lambda: int(lock.read_text()) != killed, 30, 0.001), "no daemon follows"
+    daemon = int(lock.read_text())
+    assert until(lambda: _is_scanning(daemon), 30, 0.001), "the next daemon does not scan"
+    os.kill(daemon, signal.SIGSTOP)
+    try:
+        time.sleep(SCAN_SECONDS)
+        assert _has_state(mount, "opening"), "no stand-in serves"
+    finally:
+        os.kill(daemon, signal.SIGCONT)
+    assert until(lambda: _has_state(mount, "ready"), 60), "the store does not open"
+
+
+def outage(session: Session) -> str:
+    """Answers stay right and quick through a scan of a minute, and through a drive's death and replacement."""
+    mount = session.mount
+    session.stop()
+    with tenant.without_drive(mount, "--max-wait=1s", "--watchdog=never") as bring_drive, contextlib.ExitStack() as stack:
+        stack.callback(session.stop)
+        bring_drive()
+        session.prepare_tenants()
+        for number in range(OTHER_KEYS):
+            Path(mount.mountpoint, "default", str(number)).touch()
+        stored = session.new_prompt()
+        session.store(stored)
+
+        def lose_drive() -> None:
+            tenant.fail_drive(session.tenant)
+            unmount = ["umount", os.path.dirname(mount.store)]
+            assert until(lambda: subprocess.run(unmount, capture_output=True, check=False).returncode == 0, 60), "the drive stays busy"
+
+        usual = session.serve_during([lambda: None] * 3)
+        scan = session.serve_during([lambda: _crash_and_scan_slowly(mount)])
+        assert_whole(session.ask_from_disk(stored))
+        replacement = session.serve_during([lose_drive, bring_drive])
+        session.assert_disk_tier_works()
+    slowest = [max(answer.first_token_seconds for answer in load.answers) for load in (usual, scan, replacement)]
+    times = "the slowest first tokens took {:.1f} s before, {:.1f} s in the scan and {:.1f} s in the replacement".format(*slowest)
+    assert max(slowest) <= slowest[0] + MOST_DELAY_SECONDS, times
+    return f"scan: {scan}; replacement: {replacement}; {times}"
