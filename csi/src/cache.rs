@@ -82,7 +82,7 @@ impl Cache {
         if rustix::fs::statat(&root, ".fencefs/by-key", AtFlags::empty()).is_ok() {
             return Err(absent());
         }
-        let status = send(&root, "status")?.reply()?;
+        let status = read_status(&root)?;
         Ok(Self { root, mount, status })
     }
 
@@ -97,7 +97,7 @@ impl Cache {
 
     /// The space that a new tenant can get by evicting others.
     pub(crate) fn unreserved_bytes(&self) -> u64 {
-        if self.status.missing_drive.is_some() {
+        if self.status.missing_drive.is_some() || self.status.state == "opening" {
             return 0;
         }
         let reserves = self.status.tenants.iter().filter_map(Tenant::reserved_bytes);
@@ -201,6 +201,17 @@ impl Cache {
             Err(e) => Err(os_error(format!("cannot remove tenant {id}"), e)),
         }
     }
+}
+
+/// Unlike the control file, this one answers while the store is being opened. So pods with existing volumes can start then.
+fn read_status(root: &OwnedFd) -> Result<StoreStatus> {
+    let failed = |e: std::io::Error| {
+        Status::unavailable(format!("cannot read .fencefs/status: {e} (is the daemon running?)"))
+    };
+    let file = rustix::fs::openat(root, ".fencefs/status", OFlags::CLOEXEC, Mode::empty());
+    let file = std::fs::File::from(file.map_err(|e| failed(e.into()))?);
+    let text = std::io::read_to_string(file).map_err(failed)?;
+    serde_json::from_str(&text).map_err(|e| Status::internal(format!("cannot parse .fencefs/status: {e}")))
 }
 
 fn send<'a>(root: &OwnedFd, command: &'a str) -> Result<Exchange<'a>> {
