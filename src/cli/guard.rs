@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::mount::logging;
-use super::outlet;
+use super::shared::outlet;
 use crate::error::Result;
 
 /// Abort a mount when its daemon dies (started by `mount`)

@@ -16,6 +16,7 @@ use crate::control::reply;
 use crate::error::{Error, Kind, Result};
 use crate::printable::{self, one_line};
 use mount::options::{fstab, preset, spelled};
+use shared::outlet;
 use shared::{argv, unit_file};
 
 mod bench;
@@ -31,7 +32,6 @@ mod guard;
 mod import;
 mod list;
 mod mount;
-mod outlet;
 mod path;
 mod pin;
 mod prefetch;

@@ -8,6 +8,7 @@ pub(super) mod coordinator;
 pub(super) mod daemon_progress;
 pub(super) mod holders;
 pub(super) mod mountpoint;
+pub(super) mod outlet;
 pub(super) mod patience;
 pub(super) mod progress;
 pub(super) mod removal;

@@ -13,7 +13,8 @@ use log::{Level, LevelFilter};
 use parking_lot::Mutex;
 
 use super::args::MountArgs;
-use crate::cli::{cannot, complain, outlet};
+use crate::cli::shared::outlet;
+use crate::cli::{cannot, complain};
 use crate::error::{Error, Kind, Result};
 use crate::printable;
 use limit::LogLimit;

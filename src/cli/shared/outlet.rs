@@ -22,16 +22,16 @@ use crate::sync::spawn;
 const MOST_LINES: usize = 1024;
 const ROOM_POLL: Duration = Duration::from_millis(10);
 /// How long an exit waits for a full pipe. The next daemon may be waiting for this one's end.
-pub(super) const EXIT_WAIT: Duration = Duration::from_millis(100);
+pub(in crate::cli) const EXIT_WAIT: Duration = Duration::from_millis(100);
 /// The same, if the last lines tell of a failure.
-pub(super) const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
+pub(in crate::cli) const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
 
 static STDERR: OnceLock<Outlet> = OnceLock::new();
 static LOG_FILE: OnceLock<Outlet> = OnceLock::new();
 
 /// A descriptor, and the lines that wait for it.
 #[derive(Default)]
-pub(super) struct Outlet {
+pub(in crate::cli) struct Outlet {
     /// `None` stands for stderr.
     file: Option<File>,
     queue: Mutex<Queue>,
@@ -55,18 +55,18 @@ impl Queue {
 }
 
 /// Returns the outlet of the log, which is `file` or else stderr. From now on [`of_stderr`] has one too.
-pub(super) fn open(file: Option<File>) -> &'static Outlet {
+pub(in crate::cli) fn open(file: Option<File>) -> &'static Outlet {
     let stderr = STDERR.get_or_init(Outlet::default);
     if file.is_some() { LOG_FILE.get_or_init(|| Outlet { file, ..Outlet::default() }) } else { stderr }
 }
 
 /// A command has none, and waits for its reader.
-pub(super) fn of_stderr() -> Option<&'static Outlet> {
+pub(in crate::cli) fn of_stderr() -> Option<&'static Outlet> {
     STDERR.get()
 }
 
 /// Gives the waiting lines time to get out, before the process ends.
-pub(super) fn drain(patience: Duration) {
+pub(in crate::cli) fn drain(patience: Duration) {
     for outlet in [&LOG_FILE, &STDERR].into_iter().filter_map(OnceLock::get) {
         outlet.deliver(patience);
     }
@@ -84,12 +84,12 @@ impl Outlet {
     }
 
     /// Whether a write would return at once, if only with an error.
-    pub(super) fn has_room(&self) -> bool {
+    pub(in crate::cli) fn has_room(&self) -> bool {
         let mut polled = [PollFd::from_borrowed_fd(self.descriptor(), PollFlags::OUT)];
         poll(&mut polled, Some(&Timespec::default())) == Ok(1)
     }
 
-    pub(super) fn send(&'static self, line: &[u8]) {
+    pub(in crate::cli) fn send(&'static self, line: &[u8]) {
         if line.is_empty() || !self.has_reader() {
             return self.write_out(line);
         }
