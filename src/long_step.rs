@@ -2,6 +2,27 @@
 //!
 //! A [`LongStep`] counts its items. The counts go to the log, to a listener that tells the service manager and waiting
 //! commands, and to the status. They belong to the process, which serves one store.
+//!
+//! # Long steps (docs/reference/operations.md)
+//!
+//! Some steps visit every key, and so take long in a large cache.
+//! Such steps occur in a start, a stop, a reload, `fencefs remove-all` and `fencefs status --check`.
+//! Each long step logs how far it has come every 10 s, at the log level `info`.
+//! Commands show that progress when they run on a terminal.
+//! systemd shows the progress of a start, reload or stop in the unit's status.
+//!
+//! A timeout does not end a long step as long as the step makes progress.
+//! That holds for:
+//!
+//! - systemd's timeouts and systemd's watchdog;
+//! - the options `--watchdog`, `--take-over` and `--reload`;
+//! - the probes of the Kubernetes DaemonSet;
+//! - `fencefs umount` and `fencefs remove-all`, unless you give them `--timeout`.
+//!
+//! There are two exceptions.
+//! A sync of the disk's filesystem reports no progress, so a very slow sync can run into a timeout, such as
+//! the 90 seconds that the systemd unit allows for a stop.
+//! And Kubernetes cannot extend a pod's grace period, so the DaemonSet allows a fixed ten minutes for a stop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,28 @@
 //! Whether the kernel takes a store's files for passthrough.
+//!
+//! # Memory limits of cgroups (docs/reference/operations.md)
+//!
+//! The kernel charges a page of the page cache to the cgroup that first reads or writes it.
+//! With passthrough, that is the engine's cgroup.
+//!
+//! Without passthrough, a file that is read or written without O_DIRECT is in the page cache twice.
+//! The engine's cgroup is charged for the pages of the file in the mount, and the daemon's cgroup for the
+//! pages of the underlying file on the disk.
+//! The kernel can reclaim either copy when the cgroup that is charged for it reaches its memory limit.
+//! However, kubelet counts pages that were read twice as used memory.
+//!
+//! vLLM and our adapters use O_DIRECT, which puts nothing into the page cache.
+//!
+//! # GPUDirect Storage (docs/reference/operations.md)
+//!
+//! A FUSE file has no block device, even with passthrough, and NVIDIA's library cuFile needs one.
+//!
+//! - vLLM's `FSOffloadingSpec` should refuse to start.
+//!   It forbids cuFile to fall back to host memory, and it tests the direct path.
+//! - With LMCache's GDS backends, cuFile at best copies the data through host memory.
+//!   LMCache does not turn GDS off by itself on a FUSE filesystem.
+//! - Our adapters move data between the disk and the engine's pinned host memory with O_DIRECT.
+//!   The engine then copies the data to the GPU.
 
 use std::fs::File;
 use std::os::fd::AsFd;

@@ -2,6 +2,22 @@
 //!
 //! All of this is a thread's own and handed to those that it starts: to be called by the main thread, before there are
 //! others.
+//!
+//! # What fencefs enforces (docs/reference/operations.md)
+//!
+//! - When fencefs prints a name, it escapes control characters, invisible characters and bidirectional
+//!   formatting characters as `\uXXXX`.
+//! - fencefs refuses to use a store if another user owns a part of it, or if other users can write to it.
+//! - The daemon follows no symbolic link inside the store.
+//! - The daemon writes no core dump.
+//!
+//! A daemon that runs as root keeps only the capabilities `CHOWN`, `DAC_OVERRIDE`, `DAC_READ_SEARCH`,
+//! `FOWNER`, `FSETID`, `LEASE`, `LINUX_IMMUTABLE`, `SYS_ADMIN`, `SYS_PTRACE`, `SYS_RESOURCE`, `SYS_NICE` and
+//! `NET_ADMIN`.
+//! `src/os/privileges.rs` says why each is needed.
+//!
+//! The supervisor keeps all of root's privileges, because a newer daemon may need more of them.
+//! The supervisor reads no external input.
 
 use rustix::process::DumpableBehavior;
 use rustix::thread::{CapabilitySet, CapabilitySets};

@@ -3,6 +3,19 @@
 //! Commands ask for reloads and may give up. Daemons fail to start, crash or freeze. Another supervisor takes the mount over or
 //! fails to, and an administrator signals or unmounts. Drives fail, interim daemons come and go, and a rollback stops the
 //! supervisor while its predecessor still runs.
+//!
+//! The model checker asserts these rules:
+//!
+//! - At most one daemon serves the mount at any time.
+//! - Each request for a reload gets exactly one answer.
+//! - A reload that fails changes nothing.
+//! - The mount is never unmounted unless somebody has asked for that, and never in a rollback.
+//! - With `--max-wait`, a connection without a daemon gets an interim one, and a stand-in follows a failed
+//!   drive.
+//! - The watchdog kills no daemon that waits for the disk or for the connection.
+//!
+//! A second test checks the model checker itself.
+//! It plants faults in the supervisor's behaviour, and fails unless the checker finds each of them.
 
 use std::time::Duration;
 

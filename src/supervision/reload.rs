@@ -1,4 +1,50 @@
 //! The command's side of a reload: it asks the daemon to reload in place or the supervisor for a new daemon, and waits for the result.
+//!
+//! # The steps of a hand-over (docs/reference/operations.md)
+//!
+//! The reload prints what it has changed, and under systemd that output goes to the journal.
+//! SIGUSR1 makes the supervisor start a new daemon from the installed program, with unchanged options.
+//!
+//! A reload that changes only the tenants file needs no hand-over, but these reloads always do:
+//!
+//! - a reload in which nothing at all has changed;
+//! - a reload after the log file was moved or deleted, or after the settings for etcd in the
+//!   `--coordinator-file` have changed;
+//! - any reload of a mount with `--attach-legacy`;
+//! - a reload by SIGUSR1.
+//!
+//! A hand-over takes these steps:
+//!
+//! 1. The new program checks its options, the tenants file, the format of the stored data, the disk, and etcd
+//!    if the mount uses it.
+//!    If the check fails or takes more than 30 seconds, the old daemon keeps serving, and the log gives the
+//!    reason.
+//! 2. The old daemon saves the eviction order and syncs its data to the disk.
+//!    It still serves requests during this step.
+//! 3. The old daemon waits up to 10 seconds for programs to close the files that are open for writing.
+//!    On a mount without passthrough, where reads go through the daemon, it also waits for files that are
+//!    open for reading.
+//!    New opens are delayed meanwhile.
+//!    If such a file is still open after the wait, calls on it fail with ESTALE.
+//!    The log names the programs that were still writing.
+//! 4. The old daemon closes its data, and the new daemon takes over.
+//!    This works even while a tenant is being cleared.
+//!    Programs wait during this step, for a time that grows with the number of cached files.
+//!    `--max-wait` bounds that wait.
+//!
+//! These rules cover rarer situations:
+//!
+//! - Step 1 does not check whether the cache has room for the reserves of newly declared tenants.
+//!   The new daemon checks that in step 4.
+//!   If the reserves do not fit, the new daemon exits, and the supervisor process starts another daemon with
+//!   the options from before the reload.
+//! - If the new version needs other FUSE features than the mount was made with, it cannot take the mount
+//!   over.
+//!   The supervisor then starts a daemon of the supervisor's own version.
+//! - At least half a second passes between two hand-overs.
+//! - If another filesystem is mounted inside the fencefs mount, fencefs refuses the hand-over.
+//!   If the inner mount exists only in another mount namespace, the hand-over proceeds and the inner mount is
+//!   detached.
 
 use std::ffi::OsString;
 use std::process::Command;

@@ -3,6 +3,15 @@
 //! Other processes share the pipe, so it cannot be made non-blocking, and its room may go at any moment.
 //! A thread therefore does the writing. Whoever logs waits for that thread only while the pipe has room, so a
 //! line is normally out before the next statement runs.
+//!
+//! # The log (docs/reference/operations.md)
+//!
+//! - A warning that repeats is logged 20 times, and after that only once a minute.
+//!   At the level `debug`, every repetition is logged.
+//! - Up to 1,024 lines wait for a full pipe.
+//!   Beyond that, the oldest are dropped.
+//! - The environment variable `FENCEFS_SYSLOG_SOCKET` names a datagram socket to use instead of `/dev/log`.
+//!   An empty value switches logging to syslog off.
 
 use std::collections::VecDeque;
 use std::fs::File;

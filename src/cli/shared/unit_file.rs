@@ -2,6 +2,24 @@
 //!
 //! systemd reads the file as an `EnvironmentFile=` (systemd.exec(5)), and skips what it does not understand. The check runs
 //! in the unit's main process, because `RestartPreventExitStatus=` applies to no other.
+//!
+//! # The unit and fstab (docs/reference/operations.md)
+//!
+//! - The unit refuses to start if a setting is written in a way that systemd would misread.
+//!   It warns about any other variable in the file.
+//! - At boot, the unit waits for a drive that appears late.
+//!   If the drive does not appear, the machine still boots, and the journal names the missing drive.
+//! - systemd counts the unit as started once the mount answers requests.
+//!   `fencefs doctor` warns if Docker or podman may start before the unit.
+//! - Neither apt nor needrestart restarts the unit during an upgrade.
+//! - If you write your own unit, you can use `Type=notify` with `fencefs mount -f`.
+//!
+//! These rules apply to a line in fstab:
+//!
+//! - Add `noauto,x-systemd.automount` to mount the cache at the first access instead of at boot.
+//! - If the Debian package is installed, you can write the type as `fencefs` instead of `fuse.fencefs`.
+//! - The option `suid` has no effect in fstab.
+//! - `mount -o remount,OPTION` changes only the options that the kernel handles, such as `ro` and `noexec`.
 
 use std::ffi::OsString;
 use std::io::Read;

@@ -13,6 +13,17 @@
 //!
 //! Where a connection cannot be taken over, the next mount is moved *beneath* the dead one (MOVE_MOUNT_BENEATH) when it
 //! answers, and the dead one is detached: no moment shows the directory below.
+//!
+//! # After a daemon's death (docs/reference/operations.md)
+//!
+//! - Without a supervisor, no call hangs.
+//!   The dead mount stays in place until the new mount answers.
+//! - With a supervisor, a new request waits for the next daemon, unless the kernel can answer it from its
+//!   cache.
+//! - With passthrough, the writer of an unpublished value can still read what it wrote, if its descriptor is
+//!   also open for reading.
+//! - An open directory does not survive if it has been removed, or if a rename with `RENAME_EXCHANGE` was
+//!   swapping it at that moment.
 
 pub(super) mod connection;
 pub(super) mod held;

@@ -3,6 +3,15 @@
 //! Every daemon leaves extended attributes on the data directory. If neither the data directory nor any record has one,
 //! the store is such a copy. The store is then refused before anything is changed, because a start would treat all its
 //! records as damaged.
+//!
+//! # Handling a store's files (docs/reference/operations.md)
+//!
+//! - Outside a fleet, a copy and its original are independent stores with the same ID.
+//! - If you delete or damage the file of a cached value by hand, reads of that value miss.
+//! - If you add files of cached values to a stopped store, delete `STORE/checkpoint`, so that the next start
+//!   scans the store and finds them.
+//! - A running daemon recreates directories below `STORE/data` that were deleted.
+//!   If `STORE/data` itself, or one of the store's own files, is deleted, the status reports that.
 
 use std::path::Path;
 

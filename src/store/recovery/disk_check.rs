@@ -1,4 +1,30 @@
 //! The thread that probes the disk, syncs it, and deletes the values that a write error may have damaged.
+//!
+//! # Disk failures (docs/reference/operations.md)
+//!
+//! The daemon tests the disk by writing a block every 10 seconds, and also at once after an I/O error.
+//! The log reports a failure once.
+//! While the disk hangs, the daemon serves the calls that do not need it, as long as no more than 64 programs
+//! are blocked.
+//!
+//! A write error in a single file does not make the disk count as failed, because any program can cause such
+//! an error on a sound disk.
+//! Only that file's value is lost, and `lost_values` in the status counts it.
+//!
+//! After a brief failure, fencefs deletes the values that were written or touched since the last successful
+//! sync, because they may be incomplete.
+//! A value stays if its writer's own fsync succeeded.
+//! If an affected value is pinned, or belongs to a tenant that never evicts, fencefs moves it to
+//! `STORE/data/.quarantine` instead of deleting it.
+//! Until then, a new reader of such a value gets wrong bytes only if the kernel has dropped the file from
+//! memory.
+//!
+//! An operation that meets a disk error normally changes nothing, and returns the disk's error.
+//! Only these steps can fail after the change has taken effect:
+//!
+//! - the final sync that `--durability fsync` adds to an operation;
+//! - the final sync at the close of an overwritten file that its writer has synced;
+//! - syncing an attached bucket file of Mooncake, and freeing space in it.
 
 use std::sync::Arc;
 use std::time::Instant;

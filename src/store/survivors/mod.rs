@@ -5,6 +5,44 @@
 //! watch samples a survivor that is written as an edit in place. Two things differ. The store must ask the disk's filesystem whether
 //! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
 //! ext4 applies to descriptors that are open already.
+//!
+//! # Files that stay open (docs/reference/operations.md)
+//!
+//! With passthrough, the kernel reads and writes an open file without the daemon.
+//! So a program can go on writing a file that it opened before a crash or a reload of the daemon.
+//! The next daemon counts such files for their tenant, by the usual rules for open files.
+//!
+//! A new file that was unfinished when the old daemon ended can never be completed.
+//! If no descriptor can read that file, the next daemon truncates it to free its space.
+//! If the daemon has to discard any other open file under those rules, it stops the file in two steps:
+//!
+//! 1. On ext4, writes to the file fail with EPERM at once.
+//! 2. When the file's space is needed, the daemon *revokes* the file.
+//!    All calls on its descriptors then fail with EIO.
+//!
+//! There are these exceptions:
+//!
+//! - The daemon cannot revoke a file that was opened through an earlier mount, or under version 0.4.0 or
+//!   older, or for an in-place edit just before a crash.
+//!   If a reload had to scan all stored files, the daemon cannot revoke completed files that were open during
+//!   that reload either.
+//! - On ext4, writes to a file that cannot be revoked still fail.
+//!   On XFS and btrfs, the file can grow until you restart the program that writes it.
+//!   The file keeps its disk space until it is closed, and `last_error` in the status reports the problem.
+//! - A daemon of version 0.4.0 or older leaves no list of its open files.
+//!   After a reload from such a version, the new daemon finds only the existing files that are being edited
+//!   in place.
+//!   New files that are still being written count for no tenant, and can fill the disk.
+//!   The log names the programs that write them, and you should restart those programs.
+//! - The next daemon does not find a deleted file that was opened just before a crash.
+//!   In this list, *just before* means up to two seconds before, or longer if tens of thousands of files are
+//!   open.
+//! - A new file carries its tenant in an extended attribute.
+//!   If the disk failed when that attribute was written, the next daemon counts the file for no tenant.
+//! - The daemon uses at most half of its file descriptors to track files from before its start.
+//!   If there are more such files, the log says how many are not tracked.
+//! - A daemon that lacks the capabilities `CAP_DAC_READ_SEARCH` and `CAP_LEASE` does not find most of the
+//!   files from before its start.
 
 mod adopted;
 pub(crate) mod descriptors;

@@ -1,5 +1,8 @@
 //! Warns when the keys are outgrowing the memory that the daemon may use. The index has a node for every key, and no limit
 //! of the store counts that memory.
+//!
+//! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted
+//! keys.
 
 use crate::os::memory::{self, MemoryLimit};
 use crate::store::Store;
