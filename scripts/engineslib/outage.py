@@ -1,6 +1,7 @@
 """The check that an engine never waits for the store."""
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -21,7 +22,7 @@ OTHER_KEYS = 20_000
 
 def _has_state(mount: Mount, state: str) -> bool:
     with contextlib.suppress(OSError):
-        return f'"state":"{state}"' in Path(mount.mountpoint, ".fencefs/status").read_text().replace(" ", "")
+        return bool(json.loads(Path(mount.mountpoint, ".fencefs/status").read_text())["state"] == state)
     return False
 
 

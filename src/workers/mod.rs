@@ -45,7 +45,9 @@
 //! - `fencefs-heard` watches etcd for the removal requests of a fleet.
 //! - In a fleet, `fencefs-lease` renews the store's lease in etcd, and `fencefs-replaced` logs this host's
 //!   absent stores after a start.
-//! - `fencefs-drive` checks whether a missing drive has come back.
+//! - `fencefs-drive` checks whether the drive has failed, hangs or has come back.
+//! - `fencefs-outline` saves the tenants and upper directories for a stand-in.
+//! - `fencefs-held` ends the requests that a stand-in holds for programs which were killed.
 //! - With `--supervise`, the thread `fencefs-parent` notices when the supervisor dies.
 //!
 //! The following threads exist only while they have work. A thread of a pool ends after 10 idle seconds.

@@ -91,6 +91,10 @@ fn examine(
         report.add("kernel", [daemon::kernel(live)]);
         report.add("lending", daemon::lending(live));
         report.add("state", daemon::state(live));
+        // The other checks would judge the stand-in, or wait for the store.
+        if live.status.state.as_deref() == Some(crate::store::status::OPENING) {
+            return object;
+        }
         report.add("fleet", fleet::absent_stores(live));
         report.add("options", daemon::options(live));
     }
@@ -102,10 +106,6 @@ fn examine(
         report.add("drive", capacity::drive(mounts, &mount.source, disk, live.as_ref()));
     }
     let live = live?;
-    // The other checks would judge the stand-in, or wait for the store.
-    if live.status.state.as_deref() == Some(crate::store::status::OPENING) {
-        return object;
-    }
     if let Some(disk) = &disk {
         // The pid of a daemon in another PID namespace means nothing here.
         let daemon = disk.daemon.filter(|pid| crate::os::process::was_given(*pid, b"mount"));

@@ -12,6 +12,7 @@ use crate::key::RecordKind;
 use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
+use crate::store::disk::superseded::OpeningStore;
 use crate::store::space::retention::SKIPPED_SECONDS;
 use crate::store::tests::{key, owner, tenant};
 use crate::store::{NodeId, SetAttr, Staged, Store};
@@ -68,6 +69,20 @@ impl World<'_> {
                 store.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how).map(drop)
             }
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
+            Op::Supersede(path) => {
+                let identity = store.identity(node(&store, path)?)?;
+                let listed =
+                    OpeningStore(store.path().to_owned()).supersede(&identity.tenant, &identity.key, false);
+                let dropped = match listed {
+                    Ok(()) => store.replace_superseded(None),
+                    // The disk has no room for the list, so the call would fail before it reached the store.
+                    Err(_) => store.unlink(parent(path)?, path.name()),
+                };
+                // A failure would end a real start, but this store goes on.
+                drop(std::fs::remove_file(store.path().join(crate::format::layout::SUPERSEDED)));
+                // The sync and the list's deletion come after the value's.
+                if node(&store, path).is_err() { Ok(()) } else { dropped }
+            }
             Op::MakeDir(path) => store.make_dir(parent(path)?, path.name(), owner()).map(drop),
             Op::RemoveDir(path) => store.remove_dir(parent(path)?, path.name()),
             Op::MakeLink(path, target) => {

@@ -224,7 +224,7 @@ impl World<'_> {
                 is_own(path) && has_data && is_within_quota && !self.is_moving()
             }
             Op::Pin(path, false) | Op::Retain(path, 0) => is_own(path),
-            Op::Get(_) | Op::Unlink(_) | Op::RemoveDir(_) | Op::RemoveTenant(_) => true,
+            Op::Get(_) | Op::Unlink(_) | Op::Supersede(_) | Op::RemoveDir(_) | Op::RemoveTenant(_) => true,
             Op::Remove { .. } | Op::FinishRemovals | Op::CollectTrash => true,
             _ => false,
         }

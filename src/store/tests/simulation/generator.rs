@@ -44,7 +44,10 @@ const OPS: [(usize, Draw); 34] = [
         let from = g.directory(w);
         g.rename(w, from)
     }),
-    (5, |g, w| Op::Unlink(g.existing(w, |_, _| true))),
+    (5, |g, w| match g.existing(w, |_, _| true) {
+        path if w.model.value(&path).is_some_and(|value| value.bytes.len() % 3 == 1) => Op::Supersede(path),
+        path => Op::Unlink(path),
+    }),
     (7, |g, w| Op::MakeDir(g.any_path(w))),
     (2, |g, w| Op::RemoveDir(if g.one_in(5) { g.any_path(w) } else { g.directory(w) })),
     (2, |g, w| Op::MakeLink(g.any_path(w), Data { length: 30, ..g.data() })),
@@ -222,7 +225,7 @@ impl Generator {
             Op::Put { path, data, pinned: false } | Op::Open { path, data, .. } => {
                 is_own_key(path) && data.length <= 9000
             }
-            Op::Get(_) | Op::Unlink(_) | Op::Sync { .. } | Op::Close { .. } => true,
+            Op::Get(_) | Op::Unlink(_) | Op::Supersede(_) | Op::Sync { .. } | Op::Close { .. } => true,
             _ => false,
         }
     }

@@ -147,6 +147,10 @@ impl Model {
             }
             Op::SetTtl(path, has_ttl) => self.change(path, |value| value.has_ttl = *has_ttl)?,
             Op::Age(path) => self.change(path, |value| value.is_aged = true)?,
+            Op::Supersede(path) => {
+                self.value(path)?;
+                return self.apply(&Op::Unlink(path.clone()));
+            }
             Op::Unlink(path) | Op::RemoveDir(path) => {
                 self.is_dir(&path.parent()).then(|| self.delete(path, matches!(op, Op::RemoveDir(_))))?
             }

@@ -87,6 +87,8 @@ pub(super) enum Op {
         how: RenameHow,
     },
     Unlink(Path),
+    /// A stand-in lists a key as superseded, and the store drops its value.
+    Supersede(Path),
     MakeDir(Path),
     RemoveDir(Path),
     MakeLink(Path, Data),

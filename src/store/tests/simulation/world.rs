@@ -373,6 +373,7 @@ impl<'a> World<'a> {
             | Op::FailFile(path)
             | Op::Get(path)
             | Op::Unlink(path)
+            | Op::Supersede(path)
             | Op::MakeDir(path)
             | Op::RemoveDir(path)
             | Op::MakeLink(path, _)
