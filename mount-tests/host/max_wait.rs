@@ -15,7 +15,10 @@ print(flush=True); time.sleep(100)" >&5 & holder=$!; read -rt 30 -u 5
 }
 becomes() { timeout 60 sh -c "until $F status $R | grep -q '^state  *$1'; do sleep 0.02; done" 2> /dev/null; }
 release() { stop $holder; becomes ready; }
-crash() { hold; kill -9 $(cat $S/lock); becomes opening; }
+crash() {
+    hold; local killed=$(cat $S/lock); kill -9 $killed; becomes opening
+    timeout 60 sh -c "while grep -qx $killed $S/lock; do sleep 0.02; done"
+}
 put() { head -c 1M /dev/zero > $1; }
 as() { setpriv --reuid $1 --regid $1 --clear-groups "${@:2}"; }
 waiting=()
@@ -44,10 +47,10 @@ fn a_container_starts_during_the_first_scan_and_goes_on_afterwards() {
            printf '[new]\nowner = "3000"\n' > tenants
            hold; start --tenants $W/tenants; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]; [ $(stat -c %u $R/new) = 3000 ]
            container $R/team; engine=$!; V=/proc/$!/root/$W/volume
-           [ ! -e $V/model/old ]; as 2000 sh -ec "mkdir $R/team/model $R/team/other; echo new > $R/team/model/config"
+           [ ! -e $V/model/old ]; [ $(stat -c %a $V/model) = 700 ]; as 2000 sh -ec "mkdir $R/team/other; echo new > $R/team/model/config"
            fails 1 'No space' put $V/model/block.tmp; timeout 60 rm -f $V/model/block.tmp
            fails 1 'No space' put $V/model/old
-           $F status $R | grep 'being opened'; grep -x 'fencefs_store_opening 1' $R/.fencefs/metrics
+           $F status $R/team | grep '^state *opening'; $F status $R | grep 'being opened'; grep -x 'fencefs_store_opening 1' $R/.fencefs/metrics
            $F doctor $R > said || true; grep 'a stand-in serves' said
            release; [ $(cat $V/model/config) = new ]; [ $(stat -c %s $V/model/old) = 1048576 ]; put $V/other/block
            [ "$(stat -c '%u %a' $V/model)" = '2000 700' ]; $F status $R --check
@@ -87,10 +90,12 @@ fn an_overwritten_value_stays_away_even_if_the_mount_ends_in_the_scan() {
 #[test]
 fn nobody_writes_through_the_stand_in_where_the_store_forbids_it() {
     with_slow_store(
-        r#"start; becomes ready; chmod 1777 $M; install -d -m 700 -o 2000 $M/private; as 2000 sh -c "echo old > $M/owned"
-           $F umount $R; hold; start
-           as 3000 sh -ec "mkdir -p $M/private/planted; echo new > $M/private/key; echo new > $M/owned; echo new > $M/own"
-           release; [ -z "$(ls $M/private)" ]; [ ! -e $M/owned ]; [ $(cat $M/own) = new ]; $F umount $R"#,
+        r#"$F mount $S $R; chmod 1777 $M; install -d -m 700 -o 2000 $M/private; install -d -m 770 -g 50 $M/shared
+           as 2000 sh -c "echo old | tee $M/owned > $M/private/key"; echo old > $M/shared/key; $F umount $R; hold; start
+           setpriv --reuid 3000 --regid 3000 --groups 50 sh -ec "cd $M; mkdir -p private/made shared/made
+               echo new | tee private/key private/new shared/key shared/made/key owned > own"
+           release; [ $(ls $M/private) = key ]; [ ! -e $M/shared/key ]
+           [ "$(cd $M; echo $(cat private/key owned own shared/made/key))" = 'old old new new' ]; $F umount $R"#,
     );
 }
 
@@ -114,10 +119,20 @@ fn a_reload_and_an_unmount_wait_for_the_scan() {
     with_slow_store(
         r#"start; becomes ready; put $M/key; crash; start --reload --size 50MiB & reload=$!
            release; wait $reload; $F status $R | grep '50 MiB'
-           crash; timeout 60 sh -c "while flock -n $S/lock true; do sleep 0.02; done"; $F umount $R & unmount=$!
+           crash; $F umount $R & unmount=$!
            timeout 60 sh -c "while grep -q ' $R ' /proc/self/mountinfo; do sleep 0.02; done"
            stop $holder; wait $unmount; umount disk
            fails 2 'needs --supervise' start --no-supervise"#,
+    );
+}
+
+#[test]
+fn a_drive_that_hangs_in_the_scan_holds_up_no_later_call() {
+    with_slow_store(
+        r#"FAILPOINTS=drive.hangs_soon=return start --require-drive $W/disk --serve-without-drive; becomes ready; crash
+           trap 'fsfreeze -u disk || true; kill $(jobs -p) || true' EXIT
+           fsfreeze -f disk; echo stuck > $M/first & becomes disk_failed; echo settings > $M/config
+           fsfreeze -u disk; release; put $M/key; $F umount --lazy $R"#,
     );
 }
 

@@ -22,6 +22,8 @@ pub const CHECKPOINT: &str = "checkpoint";
 pub(crate) const RETENTIONS: &str = "retentions";
 /// The files that programs have open: a hint for the next daemon.
 pub(crate) const OPEN: &str = "open-files";
+/// The tenants and upper directories: a hint for a stand-in.
+pub(crate) const OUTLINE: &str = "outline";
 /// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.
 pub(crate) const SUPERSEDED: &str = "superseded";
 /// While a legacy directory is attached: its path. Removals that are pending then are about it too.

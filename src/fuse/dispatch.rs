@@ -112,6 +112,7 @@ impl InHand<'_> {
 
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
     fn note_new_name(&self, who: Caller, name: &RequestName, how: NewName) {
+        self.note_writer(who, name);
         if let Ok(NamedEntry { at, .. }) = self.named(who, name) {
             self.store.note_new_name(who.tid, at.dir, &at.name, how);
         }
@@ -150,6 +151,7 @@ impl InHand<'_> {
         run: fn(&Fs, Caller, &RequestName) -> Result<()>,
     ) {
         let locked = self.locker(req, [name.parent; 2]);
+        self.note_writer(locked.who, &name);
         let plan = self.plan_names(locked, &[&name]);
         self.schedule_locked(locked, None, plan, reply, move |fs, _| run(fs, locked.who, &name), send);
     }
@@ -331,6 +333,7 @@ impl Filesystem for Dispatcher {
         let locked = fs.locker(req, [parent, newparent]);
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
+        fs.note_writer(locked.who, &old);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
         let backlog = fs.store.backlog_of_rename(from.into(), to.into(), is_exchange);

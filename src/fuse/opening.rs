@@ -23,7 +23,7 @@ use crate::config::TenantEviction;
 use crate::key::{RESERVED, Tenant};
 use crate::os::calling_thread::{self, Purpose};
 use crate::os::kernel::{self, Feature};
-use crate::store::{NodeId, ROOT};
+use crate::store::{NodeId, ROOT, Writer};
 
 /// How many created names are remembered. A program unlinks its temporary file right after the write has failed.
 const CREATED_NAMES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
@@ -51,6 +51,24 @@ impl Opening {
 }
 
 impl Fs {
+    /// Tells the store who is about to make, replace or unlink a name.
+    pub(super) fn note_writer(&self, who: Caller, name: &RequestName) {
+        if self.opening.is_none() {
+            return;
+        }
+        let Some(entry) = self.named(who, name).ok().filter(|entry| entry.at.dir != ROOT) else { return };
+        let settings = &self.settings;
+        // With these options, the stored owners and modes do not decide.
+        let has_overrides = settings.uid.or(settings.gid).or(settings.dir_mode).is_some();
+        let user = who.credentials();
+        let writer = Writer { uid: user.uid_on_files(), groups: user.groups_on_files() };
+        self.store.expect_change(
+            entry.at.dir,
+            &entry.at.name,
+            if has_overrides { Writer::ROOT } else { writer },
+        );
+    }
+
     /// Notes the name of a CREATE. Its unlink need not wait, or the clean-up after each refused put would.
     pub(super) fn note_created(&self, who: Caller, name: &RequestName) {
         if let Some(opening) = &self.opening
@@ -109,6 +127,7 @@ impl Fs {
         if let Ok(entry) = self.named(who, name)
             && opening.created.lock().contains(&(entry.at.dir, entry.at.name.clone()))
         {
+            self.note_writer(who, name);
             return match self.store.supersede_name(entry.at.dir, &entry.at.name) {
                 Ok(()) => Verdict::Serve,
                 Err(e) => Verdict::Fail(errno(&e)),

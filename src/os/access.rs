@@ -71,7 +71,19 @@ impl Credentials {
         Credentials { uid, gid, groups: Some(Vec::new()), capabilities, mapping: None }
     }
 
-    fn uid_on_files(&self) -> u32 {
+    /// A user with these groups, in the IDs that files have.
+    pub(crate) fn with_groups(uid: u32, groups: &[u32]) -> Credentials {
+        let gid = groups.first().copied().unwrap_or(u32::MAX);
+        Credentials { groups: Some(groups.to_vec()), ..Credentials::plain(uid, gid) }
+    }
+
+    /// The known groups, in the IDs that files have.
+    pub(crate) fn groups_on_files(&self) -> Vec<u32> {
+        let groups = std::iter::once(&self.gid).chain(self.groups.iter().flatten());
+        groups.map(|gid| self.mapping.as_ref().map_or(*gid, |map| map.groups.on_files(*gid))).collect()
+    }
+
+    pub(crate) fn uid_on_files(&self) -> u32 {
         self.mapping.as_ref().map_or(self.uid, |mapping| mapping.users.on_files(self.uid))
     }
 

@@ -37,8 +37,8 @@ use crate::os::mountinfo;
 use crate::os::other_process::ending;
 use crate::sync::spawn;
 
-/// How long an interim daemon may take to start, or to release the connection. The latter waits up to 10 s for open files.
-const INTERIM_WAIT: Duration = Duration::from_secs(20);
+/// How long an interim daemon may take to start, or to release the connection.
+const INTERIM_WAIT: Duration = Duration::from_secs(10);
 
 /// What other threads tell the supervisor.
 enum Input {
@@ -378,6 +378,10 @@ impl Supervisor<'_> {
                 }
             }
             Action::LetDriveGo(cause) => {
+                // The interim daemon writes to the drive too.
+                if let Some(interim) = &mut self.interim {
+                    interim.kill(cause.clone(), true);
+                }
                 self.kill(format!("the daemon is ended to release its drive: {cause}"), true)
             }
             Action::Kill(what) => {
@@ -459,7 +463,7 @@ impl Supervisor<'_> {
     }
 
     fn dismiss_interim(&mut self) {
-        if let Some(interim) = &mut self.interim {
+        if let Some(interim) = self.interim.as_mut().filter(|interim| !interim.is_killed) {
             interim.deadline = Some(Instant::now() + INTERIM_WAIT);
             interim.signal(signals::HAND_OVER);
         }

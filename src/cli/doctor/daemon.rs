@@ -49,7 +49,7 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
         "disk_failed" if status.missing_drive.is_some() => problem(
             format!("the mount serves without its drive: {}", status.disk_error.as_deref().unwrap_or_default()),
-            "mount the drive, after repairing or replacing it; the mount then uses it, and containers need no restart",
+            "mount the drive, after repairing or replacing it, or restore or delete a damaged store; the mount then uses it, and containers need no restart",
         )
         .in_pod("see the log of this pod's container `drive`, and the node's kernel log; the mount uses the drive once it is back"),
         "disk_failed" => problem(

@@ -162,8 +162,10 @@ impl Daemon<'_> {
         if signal_thread.join().is_err() {
             log::error!("the signal thread panicked");
         }
-        if let Some(supervisor) = self.reporter.parent.as_ref().filter(|_| stopper.has_left()) {
-            supervisor.released();
+        match (&self.reporter.parent, &self.outline) {
+            (Some(supervisor), _) if stopper.has_left() => supervisor.released(),
+            (_, Some(outline)) if !self.served.is_stand_in() => outline.update(self.store(), true),
+            _ => {}
         }
         ran
     }

@@ -38,11 +38,12 @@ pub(super) fn watch_for_outage(
     let for_report = Arc::downgrade(&watched);
     let (tell, results) = channel();
     let checked = drive.clone();
+    let device = drive.mount().map(|mount| mount.device);
     spawn(THREAD, move || {
         for tick in 1.. {
             std::thread::sleep(TICK);
             let Some(store) = for_checks.upgrade().map(|watched| open_store(&watched)) else { return };
-            drop(tell.send(check(&checked, store.as_deref(), tick % TICKS_FOR_A_WRITE == 0)));
+            drop(tell.send(check(&checked, device, store.as_deref(), tick % TICKS_FOR_A_WRITE == 0)));
         }
     })?;
     spawn(THREAD, move || {
@@ -71,7 +72,10 @@ fn open_store(watched: &WatchedStore) -> Option<Arc<Store>> {
 }
 
 /// Why the drive cannot serve. A failure while the store is being opened ends the opening by itself.
-fn check(drive: &Drive, store: Option<&Store>, writes: bool) -> Option<String> {
+fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, writes: bool) -> Option<String> {
+    if writes && drive.mount().zip(device).is_some_and(|(mount, first)| mount.device != first) {
+        return Some(format!("another drive was mounted at {}", drive.path.display()));
+    }
     let written = if writes { StoreRoot::probe_disk(&drive.store) } else { Ok(()) };
     let store = store?;
     if written.is_err() {

@@ -1,4 +1,5 @@
 //! Keeps the store's outline in the supervisor's memory, where it outlives both the daemon and the drive.
+//! A copy in the store outlives the supervisor.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -28,21 +29,20 @@ pub(super) struct OutlineFile {
     file: File,
     /// What this process has read or written last.
     last: Mutex<Arc<Outline>>,
+    /// What this process has saved in the store.
+    saved: Mutex<Arc<Outline>>,
 }
 
 impl OutlineFile {
     /// `None` under a supervisor up to version 0.5.
     pub(super) fn of_supervisor() -> Option<Arc<OutlineFile>> {
         let file = supervised::file_of_supervisor(memory::OUTLINE)?;
-        Some(Arc::new(OutlineFile { file, last: Mutex::default() }))
+        Some(Arc::new(OutlineFile { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
     /// The outline is empty if no daemon has written a whole one.
     pub(super) fn read(&self) -> Arc<Outline> {
-        let bytes = os::read_all(&self.file).unwrap_or_default();
-        // The rest of a longer outline may follow.
-        let first = serde_json::Deserializer::from_slice(&bytes).into_iter::<Outline>().next();
-        let outline = Arc::new(first.and_then(|parsed| parsed.ok()).unwrap_or_default());
+        let outline = Arc::new(Outline::parse(&os::read_all(&self.file).unwrap_or_default()));
         *self.last.lock() = Arc::clone(&outline);
         outline
     }
@@ -52,15 +52,30 @@ impl OutlineFile {
         if **last == outline {
             return;
         }
-        match self.file.write_all_at(&serde_json::to_vec(&outline).unwrap_or_default(), 0) {
+        match self.file.write_all_at(&outline.to_json(), 0) {
             Ok(()) => *last = Arc::new(outline),
             Err(e) => log::warn!("cannot save the list of tenants and directories for a stand-in: {e}"),
         }
     }
 
-    pub(super) fn update(&self, store: &Store, reads_disk: bool) {
+    pub(super) fn update(&self, store: &Store, uses_disk: bool) {
+        let uses_disk = uses_disk && !store.is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.outline(&last, reads_disk && !store.is_disk_failed()));
+        self.write(store.outline(&last, uses_disk));
+        if uses_disk {
+            self.save(store);
+        }
+    }
+
+    fn save(&self, store: &Store) {
+        let mut saved = self.saved.lock();
+        let outline = Arc::clone(&self.last.lock());
+        if *saved != outline {
+            match store.save_outline(Some(&outline)) {
+                Ok(()) => *saved = outline,
+                Err(e) => log::debug!("cannot save the outline in the store: {e}"),
+            }
+        }
     }
 
     /// Updates the outline of a store whose drive cannot serve.

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::drive::MISSING_BYTES;
+use crate::channels::lock_file;
 use crate::channels::stand_in::StandInDir;
-use crate::cli::shared::closing;
 use crate::config::{Coordinator, DiskAmount, Durability, Quota, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::Result;
@@ -18,6 +19,10 @@ pub(super) const SIZES: MountSizes = MountSizes {
     min_free: DiskAmount::Bytes(0),
     min_free_inodes_percent: 0,
 };
+
+const LOST: &str = "the directories and files that were made in the stand-in are lost";
+/// How long the last daemon may take to close the stand-in.
+const CLOSING_WAIT: Duration = Duration::from_secs(3);
 
 /// An open stand-in.
 pub(super) struct StandIn {
@@ -42,9 +47,7 @@ impl StandIn {
         log::error!(
             "the mount serves without its drive, so it stores no values and refuses removals: {cause}"
         );
-        let earlier = of_supervisor();
-        let is_new = earlier.is_none();
-        let stand_in = StandIn::open(earlier.map_or_else(StandInDir::new, Ok)?, keep_awake)?;
+        let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         store.stand_in_for(MissingDrive::new(drive.display().to_string(), cause.to_owned()));
         if is_new && let Err(e) = store.copy_outline(outline) {
@@ -55,10 +58,10 @@ impl StandIn {
 
     /// Opens the stand-in for the store at `path`, which is being opened and has this `outline`.
     pub(super) fn while_opening(path: &Path, outline: &Outline, keep_awake: bool) -> Result<StandIn> {
-        let stand_in = StandIn::open(of_supervisor().map_or_else(StandInDir::new, Ok)?, keep_awake)?;
+        let (stand_in, _) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.stand_in_while_opening(path);
         store.copy_outline(outline)?;
+        store.stand_in_while_opening(path);
         log::warn!(
             "the store {} is still being opened, so gets miss and puts fail until then",
             path.display()
@@ -66,14 +69,26 @@ impl StandIn {
         Ok(stand_in)
     }
 
+    /// Also returns whether the stand-in is new. A daemon that is stuck on a drive keeps the earlier one locked.
+    fn open_earlier_or_new(keep_awake: bool) -> Result<(StandIn, bool)> {
+        match of_supervisor().map(|dir| StandIn::open(dir, keep_awake)) {
+            Some(Ok(earlier)) => return Ok((earlier, false)),
+            Some(Err(e)) => log::warn!("{LOST}: {e}"),
+            None => {}
+        }
+        Ok((StandIn::open(StandInDir::new()?, keep_awake)?, true))
+    }
+
     fn open(dir: StandInDir, keep_awake: bool) -> Result<StandIn> {
         let quota = Quota::new(Some(MISSING_BYTES), None, None, None)?;
         // This durability keeps changes off the event loops, since they may sync the list of superseded keys.
         let settings =
             StoreSettings { quota, keep_awake, durability: Durability::Fsync, ..StoreSettings::default() };
-        let path = dir.path();
-        let root =
-            closing::wait_telling(&path, |_| false, |_, _| {}, || StoreRoot::lock_unmounted(path.clone()))?;
+        let began = Instant::now();
+        while lock_file::is_free(&dir.path())? == Some(false) && began.elapsed() < CLOSING_WAIT {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let root = StoreRoot::lock_unmounted(dir.path())?;
         let removals =
             Removals::open_without_keeper(root, &settings, &Coordinator::Local, &mut |_, _| {}, |_| Ok(()))?;
         Ok(StandIn { removals, _dir: dir })
@@ -86,7 +101,7 @@ pub(super) fn take_over(store: &Arc<Store>, dir: StandInDir, outline: &Outline) 
     let stand_in = match StandIn::open(dir, false) {
         Ok(stand_in) => stand_in,
         Err(e) => {
-            log::warn!("the directories and files that were made in the stand-in are lost: {e}");
+            log::warn!("{LOST}: {e}");
             return store.replace_superseded(None);
         }
     };

@@ -10,6 +10,7 @@ use super::outline_file::OutlineFile;
 use super::reporter::Reporter;
 use super::stand_in::{self, StandIn};
 use crate::channels::launch::{self, Outage};
+use crate::channels::lock_file::ProgressNote;
 use crate::cli::shared::{closing, mountpoint};
 use crate::config::{Coordinator, StoreSettings};
 use crate::control::removals::Removals;
@@ -138,7 +139,9 @@ impl<'a> Start<'a> {
     }
 
     fn open_interim(&mut self, keep_awake: bool) -> Result<Served> {
-        let outline = self.last_outline().with_tenants_of(&self.place.store)?;
+        let known = Some(self.last_outline()).filter(|outline| !outline.is_empty());
+        let known = known.unwrap_or_else(|| Arc::new(Outline::saved_in(&self.place.store)));
+        let outline = known.with_tenants_of(&self.place.store)?;
         let stand_in = StandIn::while_opening(&self.place.store, &outline, keep_awake)?;
         if let Some(file) = &self.outline {
             file.write(outline);
@@ -157,13 +160,21 @@ impl<'a> Start<'a> {
                 Arc::clone(supervisor),
             )?);
         }
-        let mut tell = |phase: &str, count| reporter.progress(phase, count);
+        let tell = |phase: &str, count| reporter.progress(phase, count);
+        // The interim daemon's status shows this note, which also names a wait for etcd.
+        let mut note = self.waits_for_turn.then(|| ProgressNote::new(&self.place.store));
+        let mut tell_all = |phase: &str, count| {
+            tell(phase, count);
+            if let Some(note) = &mut note {
+                note.set(phase, count);
+            }
+        };
         reporter.during(|| {
             // A store that is locked, yet mounted nowhere, is being closed by its last daemon.
             let is_in_the_way = |m: &MountEntry| self.args.handed.is_none() && !self.place.is_replaced(m);
             let store = &self.place.store;
             let root = closing::wait_telling(store, is_in_the_way, tell, || StoreRoot::lock(store))?;
-            Removals::open_without_keeper(root, settings, coordinator, &mut tell, |store| {
+            Removals::open_without_keeper(root, settings, coordinator, &mut tell_all, |store| {
                 self.follow_stand_in(store)
             })
         })
@@ -181,6 +192,11 @@ impl<'a> Start<'a> {
         match self.takeover.as_ref().and_then(|_| stand_in::of_supervisor()) {
             Some(dir) => stand_in::take_over(store, dir, &outline)?,
             None => store.replace_superseded(None)?,
+        }
+        if self.outline.is_none()
+            && let Err(e) = store.save_outline(None)
+        {
+            log::debug!("cannot delete the outline of an earlier mount: {e}");
         }
         if let Some(watched) = &self.watched {
             watched.get_or_init(|| Arc::downgrade(store));

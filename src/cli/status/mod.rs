@@ -186,7 +186,7 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
             ),
             None => format!(
                 "failed {since} ago: {cause}; values are misses and puts fail. If it does not recover, unmount, repair it \
-                 and mount again. With --serve-without-drive, the mount releases the drive by itself"
+                 and mount again. With --serve-without-drive, the drive is released by itself, or by a reload"
             ),
         }
     };

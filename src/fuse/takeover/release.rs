@@ -34,6 +34,8 @@ use crate::sync::spawn;
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
 /// How long to wait altogether for programs that have a file open which the next daemon cannot serve.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
+/// The same for the stand-in of a store that is being opened, since every hit waits for its end.
+const INTERIM_DRAIN_WAIT: Duration = Duration::from_secs(1);
 /// How long the gate stays closed for them at a time: one of them may need to open another file first.
 const GATE_WAIT: Duration = Duration::from_millis(250);
 const GATE_OPEN: Duration = Duration::from_millis(50);
@@ -185,7 +187,8 @@ impl ReleasePlan {
         }
         let root = Arc::new(root);
         fs.store.prepare_hand_over();
-        let deadline = Instant::now() + DRAIN_WAIT;
+        let drain_wait = if fs.opening.is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
+        let deadline = Instant::now() + drain_wait;
         loop {
             fs.gate.close();
             let is_last = Instant::now() >= deadline;
@@ -193,7 +196,7 @@ impl ReleasePlan {
                 if self.drained(&fs) || is_last { self.divert_loops(&fs, &root, is_last) } else { Ok(false) };
             if matches!(done, Ok(true)) {
                 if is_last {
-                    tell_given_up(&fs.opens.needing_the_daemon());
+                    tell_given_up(&fs.opens.needing_the_daemon(), drain_wait);
                 }
                 fs.gate.abandon();
                 fs.store.note_hand_over();
@@ -282,14 +285,14 @@ impl ReleasePlan {
 const ASKING: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_FORCE_SYNC);
 
 /// Says whose work is lost: programs learn it at their next call alone, and some do not look.
-fn tell_given_up(open: &[String]) {
+fn tell_given_up(open: &[String], wait: Duration) {
     const NAMED: usize = 8;
     if open.is_empty() {
         return;
     }
     let more = if open.len() > NAMED { format!("; and {} more", open.len() - NAMED) } else { String::new() };
     log::warn!(
-        "the hand-over waited {DRAIN_WAIT:?} for these files to be closed, and goes ahead; their programs get ESTALE, and values \
+        "the hand-over waited {wait:?} for these files to be closed, and goes ahead; their programs get ESTALE, and values \
          that they had not finished are dropped: {}{more}",
         open[..open.len().min(NAMED)].join("; ")
     );

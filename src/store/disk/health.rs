@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::superseded::OpeningStore;
+use super::superseded::{OpeningStore, Writer};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Timespec};
@@ -113,9 +113,9 @@ impl Health {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
-    /// In the stand-in of a store that is being opened, notes that a key is about to be written or unlinked.
+    /// In the stand-in of a store that is being opened, notes that a key is about to be renamed or unlinked.
     pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key, true))
+        self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key, Writer::UNKNOWN, true))
     }
 
     pub(in crate::store) fn is_failed(&self) -> bool {

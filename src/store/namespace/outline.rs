@@ -17,6 +17,7 @@ use crate::os::{self, Dir, EntryType, SetTime, XattrMode};
 use crate::percent::{decode, encode};
 use crate::store::disk::top_mode::top_attr;
 use crate::store::index::{DirAttr, NodeId, ROOT};
+use crate::store::recovery::root_file::{read_root_file, write_root_file};
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
 use crate::store::writing::attributes::SetAttr;
 use crate::store::writing::publish::Owner;
@@ -92,10 +93,21 @@ impl Outline {
         !self.is_empty() && self.storage_id != store.root.storage_id().to_string()
     }
 
-    /// Leaves out the directories that `other` has.
-    pub(super) fn without(mut self, other: &Outline) -> Outline {
-        self.directories.retain(|path, _| !other.directories.contains_key(path));
-        self
+    /// The outline in a JSON text, which the rest of a longer one may follow. It is empty if the text is not whole.
+    pub(crate) fn parse(text: &[u8]) -> Outline {
+        let first = serde_json::Deserializer::from_slice(text).into_iter().next();
+        first.and_then(|parsed| parsed.ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// The outline that a store's last daemon has left on the disk, for a stand-in at the next boot.
+    pub(crate) fn saved_in(store: &Path) -> Outline {
+        let text =
+            Dir::open_root(store).and_then(|root| read_root_file(&root, layout::OUTLINE, "the outline"));
+        Outline::parse(&text.ok().flatten().unwrap_or_default())
     }
 
     /// Reads the tenants of a store that another process has locked. A tenant keeps the directories that it has in this
@@ -160,14 +172,46 @@ impl Store {
                 *tenants_room -= children.len();
                 room -= children.len();
             }
-            for child in children {
-                if let Ok((_, name)) = self.place(child) {
-                    pending.push_back((child, format!("{path}/{}", encode(&name))));
-                }
-            }
+            pending.extend(self.with_paths(&path, children));
             outline.directories.insert(path, directory);
         }
         outline
+    }
+
+    /// Saves the outline in the store. `None` deletes it, for a daemon that will not keep it up to date.
+    pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
+        // A store that somebody is deleting must get no new file.
+        self.require_parts()?;
+        match outline {
+            Some(outline) => write_root_file(&self.root.dir, layout::OUTLINE, &outline.to_json(), false),
+            None => self.root.dir.unlink(layout::OUTLINE).map(drop),
+        }
+    }
+
+    /// The directories that this stand-in has beyond the outline `first`, at any depth. An implied one counts if it has a file.
+    pub(super) fn additions_to(&self, first: &Outline) -> Outline {
+        let mut added = Outline::default();
+        let mut pending = VecDeque::from([(ROOT, String::new())]);
+        while let Some((id, path)) = pending.pop_front() {
+            let children = self.index.subdirectories(id);
+            let has_file =
+                || self.list(id, 0, children.len() + 1).is_ok_and(|it| it.iter().count() > children.len());
+            let counts = !first.directories.contains_key(&path) && (!self.is_implied(id) || has_file());
+            let fits = added.directories.len() < MOST_DIRECTORIES || self.is_tenant_dir(id);
+            if counts
+                && fits
+                && let Ok(directory) = self.describe(id, None, true)
+            {
+                added.directories.insert(path.clone(), directory);
+            }
+            pending.extend(self.with_paths(&path, children));
+        }
+        added
+    }
+
+    fn with_paths(&self, parent: &str, children: Vec<NodeId>) -> Vec<(NodeId, String)> {
+        let with_path = |id| Some((id, format!("{parent}/{}", encode(&self.place(id).ok()?.1))));
+        children.into_iter().filter_map(with_path).collect()
     }
 
     fn describe(&self, id: NodeId, last: Option<&Directory>, reads_disk: bool) -> Result<Directory> {

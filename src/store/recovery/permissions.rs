@@ -9,7 +9,7 @@ use crate::os::{self, Attr, Dir};
 use crate::printable::shell_word;
 
 /// The files in the store's root that a start trusts.
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     layout::SUPERBLOCK,
     layout::LEDGER,
     layout::LOCK,
@@ -19,6 +19,7 @@ const FILES: [&str; 10] = [
     layout::RETENTIONS,
     layout::ATTACHED,
     layout::OPEN,
+    layout::OUTLINE,
     layout::SUPERSEDED,
 ];
 

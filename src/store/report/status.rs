@@ -148,7 +148,7 @@ impl Store {
         let tenant_epoch = self.records().tenant_epoch(tenant)?;
         let mut status = self.status_with(&tenant_epoch.counters);
         status.tenants.retain(|t| t.name == tenant.as_str());
-        if status.state != DISK_FAILED {
+        if ![DISK_FAILED, OPENING].contains(&status.state) {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
         }
         (status.used_bytes, status.keys, status.quota_bytes) = self.capacity().usage(Some(tenant));

@@ -71,8 +71,12 @@ impl World<'_> {
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
             Op::Supersede(path) => {
                 let identity = store.identity(node(&store, path)?)?;
-                let listed =
-                    OpeningStore(store.path().to_owned()).supersede(&identity.tenant, &identity.key, false);
+                let listed = OpeningStore::new(store.path()).supersede(
+                    &identity.tenant,
+                    &identity.key,
+                    crate::store::Writer::ROOT,
+                    false,
+                );
                 let dropped = match listed {
                     Ok(()) => store.replace_superseded(None),
                     // The disk has no room for the list, so the call would fail before it reached the store.
