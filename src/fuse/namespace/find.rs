@@ -2,14 +2,14 @@
 //! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
 
 use super::access::require;
+use super::batch_caller::BatchCaller;
 use crate::control::find_ioctl::FindBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::schedule::repeat;
 use crate::fuse::virtual_files::VirtualIno;
-use crate::key::{Key, Tenant};
-use crate::os::access::{READ, SEARCH};
+use crate::os::access::READ;
 
 impl Fs {
     /// `FENCEFS_IOC_FIND` on the directory `by_key`. Returns the argument with the results.
@@ -21,22 +21,24 @@ impl Fs {
     ) -> Result<Vec<u8>> {
         let batch = FindBatch::parse(argument)?;
         let tenant = self.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        let caller = BatchCaller::new(who, tenant);
         // ESTALE means that the key was deleted meanwhile.
         let errno = |e: Error| if e.kind() == Kind::Stale { libc::ENOENT } else { e.errno() };
-        let find = |key: &[u8]| repeat(|| self.find_key(who, &tenant, key, batch.is_use)).map_err(errno);
+        let find = |key: &[u8]| repeat(|| self.find_key(&caller, key, batch.is_use)).map_err(errno);
         Ok(batch.answer(&batch.keys.iter().map(|key| find(key)).collect::<Vec<_>>()))
     }
 
     /// Returns whether the key's value has a time to live, and fails if there is no value. Needs the permissions of a stat, and for
     /// a use those of an open for reading.
-    fn find_key(&self, who: Caller, tenant: &Tenant, key: &[u8], is_use: bool) -> Result<bool> {
-        let (dir, name) = self.store.place_of_key(tenant, &Key::new(key)?)?;
-        self.may_enter(who, dir, SEARCH)?;
-        let id = self.store.child(dir, &name).filter(|id| !self.store.has_expired(*id));
-        let id = id.ok_or_else(Error::no_key)?;
+    fn find_key(&self, caller: &BatchCaller, key: &[u8], is_use: bool) -> Result<bool> {
+        let who = caller.who;
+        let id = self.node_in_batch(caller, key)?;
+        if self.store.has_expired(id) {
+            return Err(Error::no_key());
+        }
         let attr = self.attr_of(id, who)?.attr;
         if is_use {
-            require(&who.credentials(), READ, &attr, self.access_list(who, id)?)?;
+            require(&caller.credentials, READ, &attr, self.access_list(who, id)?)?;
             self.store.mark_used(id, self.opens.processes.opener(who));
         }
         self.store.has_ttl(id)

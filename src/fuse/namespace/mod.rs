@@ -2,6 +2,7 @@
 
 pub(super) mod access;
 mod attr;
+mod batch_caller;
 mod by_key;
 pub(super) mod dirs;
 pub(super) mod entry;

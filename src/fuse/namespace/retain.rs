@@ -1,6 +1,7 @@
 //! The two ways to a retention: the attribute `user.fencefs.retain` of one file, and the ioctl on `by-key` for a whole prompt.
 
 use super::access::require;
+use super::batch_caller::BatchCaller;
 use super::subject::Subject;
 use crate::control::permission::read_only;
 use crate::control::retain_ioctl::RetainBatch;
@@ -9,9 +10,8 @@ use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::schedule::repeat;
 use crate::fuse::virtual_files::VirtualIno;
-use crate::key::{Key, Tenant};
 use crate::os;
-use crate::os::access::{SEARCH, WRITE};
+use crate::os::access::{Credentials, WRITE};
 use crate::store::NodeId;
 use crate::store::space::retention::UNTIL_XATTR;
 
@@ -54,11 +54,12 @@ impl Fs {
             return Err(read_only());
         }
         let tenant = self.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        let caller = BatchCaller::new(who, tenant);
         let mut errno = 0;
         Ok(batch.answer(batch.keys.iter().map(|key| {
             // A prompt's later keys are useless without the one that did not fit.
             if errno != libc::EDQUOT {
-                errno = match repeat(|| self.retain_key(who, &tenant, key, batch.seconds)) {
+                errno = match repeat(|| self.retain_key(&caller, key, batch.seconds)) {
                     Ok(()) => 0,
                     // The key was deleted meanwhile, or a removal is about to delete it.
                     Err(e) if matches!(e.kind(), Kind::Stale | Kind::Busy) => libc::ENOENT,
@@ -70,15 +71,25 @@ impl Fs {
     }
 
     /// Needs the permissions that the kernel asks of whoever sets the attribute.
-    fn retain_key(&self, who: Caller, tenant: &Tenant, key: &[u8], seconds: u32) -> Result<()> {
-        let (dir, name) = self.store.place_of_key(tenant, &Key::new(key)?)?;
-        self.may_enter(who, dir, SEARCH)?;
-        let id = self.store.child(dir, &name).ok_or_else(Error::no_key)?;
+    fn retain_key(&self, caller: &BatchCaller, key: &[u8], seconds: u32) -> Result<()> {
+        let who = caller.who;
+        let id = self.node_in_batch(caller, key)?;
+        if seconds > 0 && self.prolong_retention(&caller.credentials, id, seconds)? {
+            return Ok(());
+        }
         let attr = self.attr_of(id, who)?.attr;
         if attr.kind != fuser::FileType::RegularFile {
             return Err(Error::no_key());
         }
-        require(&who.credentials(), WRITE, &attr, self.access_list(who, id)?)?;
+        require(&caller.credentials, WRITE, &attr, self.access_list(who, id)?)?;
         self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))
+    }
+
+    /// The short way for a key that is retained already, as most keys of a chat's next turn are. Returns whether
+    /// nothing is left to do: a value that is being written under the key's name needs the deadline too.
+    fn prolong_retention(&self, who: &Credentials, id: NodeId, seconds: u32) -> Result<bool> {
+        let is_plain = || self.written_for(id).is_empty();
+        let may_write = |file: &_, attr| self.may_access(who, id, file, attr, WRITE);
+        Ok(is_plain() && self.store.prolong_retention(id, seconds.into(), may_write)? && is_plain())
     }
 }

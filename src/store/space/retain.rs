@@ -46,6 +46,21 @@ impl Capacity<'_> {
         }
     }
 
+    /// Like [`Capacity::retain_record`] for a value that is retained already, and returns false for any other. The new
+    /// attribute is as long as the old one, so the record needs no more room.
+    pub(in crate::store) fn move_deadline(&self, id: NodeId, file: &File, seconds: u64) -> Result<bool> {
+        let until = until_after(seconds);
+        let mut index = self.index.lock();
+        let Some(old) = index.retained_until(id) else { return Ok(false) };
+        if old < until {
+            index.set_retained(id, Some(until))?;
+            drop(index);
+            let undo = |e| self.index.lock().set_retained(id, Some(old)).and(Err(e));
+            self.write_until(file, Some(until)).or_else(undo)?;
+        }
+        Ok(true)
+    }
+
     /// Like [`Capacity::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
     pub(crate) fn set_retention_of(&self, file: &File, seconds: u64) -> Result<()> {
         if seconds == 0 {

@@ -1,0 +1,38 @@
+//! What an ioctl for many keys learns of its caller only once. Reading the credentials takes longer than serving a key.
+
+use std::cell::Cell;
+
+use crate::error::{Error, Result};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::key::{Key, Tenant};
+use crate::os::access::{Credentials, SEARCH};
+use crate::store::NodeId;
+
+/// The caller of one ioctl on a tenant's `by-key`.
+pub(super) struct BatchCaller {
+    pub(super) who: Caller,
+    pub(super) credentials: Credentials,
+    tenant: Tenant,
+    /// The last directory that the caller was allowed to search.
+    entered: Cell<Option<NodeId>>,
+}
+
+impl BatchCaller {
+    /// Reads the caller's credentials.
+    pub(super) fn new(who: Caller, tenant: Tenant) -> BatchCaller {
+        BatchCaller { who, credentials: who.credentials(), tenant, entered: Cell::new(None) }
+    }
+}
+
+impl Fs {
+    /// The node of a key, if the caller may search the directories above it.
+    pub(super) fn node_in_batch(&self, caller: &BatchCaller, key: &[u8]) -> Result<NodeId> {
+        let (dir, name) = self.store.place_of_key(&caller.tenant, &Key::new(key)?)?;
+        if caller.entered.get() != Some(dir) {
+            self.may_enter(caller.who, dir, SEARCH)?;
+            caller.entered.set(Some(dir));
+        }
+        self.store.child(dir, &name).ok_or_else(Error::no_key)
+    }
+}
