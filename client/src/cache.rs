@@ -54,8 +54,8 @@ impl<B: Buffer> Cache<B> {
         let namespace = options.namespace.as_deref().map(name::encode).transpose()?.unwrap_or_default();
         let feed = Feed::default();
         let drive = |path: &Path| {
-            Drive::new(Directory::new(path, &namespace)?, options.events.then(|| feed.clone()), options)
-                .map(Arc::new)
+            let feed = options.events.then(|| feed.clone());
+            Drive::new(Directory::new(path, &namespace)?, feed, options, directories.len()).map(Arc::new)
         };
         let drives: Vec<_> = directories.iter().map(|path| drive(path.as_ref())).collect::<Result<_>>()?;
         let cache = Cache {

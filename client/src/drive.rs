@@ -26,6 +26,8 @@ use crate::stats::DriveCounters;
 use crate::status::StatusReader;
 use crate::warnings::Warnings;
 
+const LEAST_LOOKUP_THREADS: usize = 8;
+
 pub(crate) struct Drive {
     pub(crate) directory: Arc<Directory>,
     pub(crate) health: Arc<Health>,
@@ -48,7 +50,14 @@ pub(crate) struct Drive {
 }
 
 impl Drive {
-    pub(crate) fn new(directory: Directory, feed: Option<Feed>, options: &Options) -> Result<Drive> {
+    /// One of a cache's `drives`. Every job is spread over all of them, so they divide the threads for lookups.
+    pub(crate) fn new(
+        directory: Directory,
+        feed: Option<Feed>,
+        options: &Options,
+        drives: usize,
+    ) -> Result<Drive> {
+        let lookup_threads = (options.depth / drives).max(LEAST_LOOKUP_THREADS).min(options.depth);
         let (directory, health) = (Arc::new(directory), Arc::<Health>::default());
         Ok(Drive {
             status: StatusReader::new(Arc::clone(&directory), Arc::clone(&health))?,
@@ -58,7 +67,7 @@ impl Drive {
             warnings: Arc::default(),
             budget: Budget::new(options.depth, options.bytes_in_flight),
             borrower: Borrower::default(),
-            lookups: Pool::new("fencefs-lookup", options.depth)?,
+            lookups: Pool::new("fencefs-lookup", lookup_threads)?,
             opener: Pool::new("fencefs-open", 1)?,
             background: Pool::new("fencefs-touch", 1)?,
             // The budget admits one value beyond the depth.
