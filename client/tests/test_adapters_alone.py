@@ -11,6 +11,7 @@ import os
 import runpy
 import shutil
 import sys
+import threading
 import time
 import types
 from types import SimpleNamespace as Record
@@ -18,7 +19,7 @@ from unittest import mock
 
 import fencefs
 import pytest
-from fencefs import _updates, _vllm_peers
+from fencefs import _updates, _vllm_peers, _weights
 from fencefs._sglang_names import Hosts, Names, Shard
 from mounts import SIZE, collect, etcd, names, wait_for
 from weights import moment, write_model
@@ -42,21 +43,24 @@ def load(adapter, modules, **members):
     engine = types.ModuleType(adapter)
     engine.__getattr__ = lambda name: members.get(name, Record)
     with mock.patch.dict(sys.modules, dict.fromkeys(modules, engine)):
-        for name in (f"fencefs._{adapter}_release", "fencefs._sglang_weights"):
+        for name in (f"fencefs._{adapter}_release", "fencefs._vllm_events", "fencefs._sglang_weights"):
             sys.modules.pop(name, None)
         return runpy.run_path(f"{fencefs.__path__[0]}/{adapter}.py")
 
 
 class Vllm:
-    def __init__(self, mount, layout="LBHNC", vllm_config=None, spec=None, **options):
+    def __init__(self, mount, layout="LBHNC", vllm_config=None, spec=None, groups=(), **options):
+        changes = spec or {}
         model = vllm_config.model_config.model if vllm_config else "org/model"
         mapper = Record(base_path="/old", rank=0, get_run_config=lambda: {"kv_cache_groups": [], "model_name": model})
         modules = [f"vllm.v1.kv_offload.{name}" for name in ("base", "file_mapper", "async_lookup", "tiering.base")]
         adapter = load("vllm", [*modules, "vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics"], SecondaryTierManager=Base,
                        AsyncLookupManager=Base, Medium=Record(STORAGE="disk"), OffloadingEvent=Event,
                        FileMapper=Record(from_offloading_spec=lambda *_, **__: mapper))
-        config = Record(model=Record(name=model), canonical_layout=False, kv_cache_layout=layout, cache=Record(tokens_per_hash=1))
-        spec = Record(config=config, blocks_per_chunk=1, kv_events_config=Record(enable_kv_cache_events=True), **spec or {})
+        config = Record(model=Record(name=model), canonical_layout=False, kv_cache_layout=layout, cache=Record(tokens_per_hash=1),
+                        groups=groups)
+        spec = Record(config=config, blocks_per_chunk=1, kv_events_config=Record(enable_kv_cache_events=True))
+        vars(spec).update(changes)
         self.tier = adapter["FencefsTier"](spec, memoryview(mmap.mmap(-1, SIZE)), "fencefs", mount.tenant, **options)
         self.cache, self.close = self.tier.cache, self.tier.shutdown
 
@@ -68,8 +72,9 @@ class Vllm:
         self.tier.on_new_request(request)
         self.tier.submit_store(Record(job_id=0, keys=[key.encode() for key in new], chunk_ids=[0] * len(new), req_context=request))
         self.tier.cache.drain()
+        (result,) = wait_for(self.tier.get_finished_jobs)
         self.tier.on_request_finished(request)
-        return self.tier.get_finished_jobs()[0].transfer_bytes
+        return result.transfer_bytes
 
 
 class VllmCore(Vllm):
@@ -78,7 +83,7 @@ class VllmCore(Vllm):
     after_load = staticmethod(lambda: None)
 
     def __init__(self, mount, model, load_format="auto", config=None, **options):
-        whole = Record(model_config=Record(model=str(model), revision=None), speculative_config=None, cache_config=None,
+        whole = Record(model_config=Record(model=str(model), revision=None, max_model_len=1), speculative_config=None, cache_config=None,
                        load_config=Record(load_format=load_format), attention_config=None, parallel_config=Record(worker_extension_cls=""))
         vars(whole).update(config or {})
         self.vllm_config = whole
@@ -91,6 +96,8 @@ class VllmCore(Vllm):
         self.sleep(2)
 
     def preprocess_add_request(self): ...
+
+    def reset_prefix_cache(self): ...
 
     def add_lora(self, lora_request):
         self.after_load()
@@ -190,6 +197,7 @@ def process(monkeypatch):
     """An engine's process begins just before its adapter, unless a test sets `process.began`."""
     process = Record(began=None)
     monkeypatch.setattr(_updates, "_process_start_ns", lambda: process.began or time.time_ns())
+    monkeypatch.setattr(_updates, "_snapshots", {})
     return process
 
 
@@ -260,6 +268,92 @@ def test_files_that_are_replaced_during_an_update_do_not_name_its_values(start, 
     del engine.after_load
     replica.update(new)
     assert engine.put("a") and replica.put("a") and caplog.text.count("have changed during the update") == 1
+
+
+def set_group_and_mode(model):
+    """As kubelet does for `fsGroup`."""
+    moment()
+    for path in (model, *model.iterdir()):
+        os.chown(path, -1, path.stat().st_gid)
+        path.chmod(path.stat().st_mode | 0o060)
+
+
+def overwrite_and_keep_times(model):
+    moment()
+    path = model / "model.safetensors"
+    status = path.stat()
+    path.write_bytes(path.read_bytes()[:-100] + bytes(100))
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+@pytest.mark.parametrize(("change", "is_private"), [(set_group_and_mode, False), (overwrite_and_keep_times, True)])
+def test_only_other_bytes_during_a_load_make_a_name_private(start, tmp_path, process, change, is_private):
+    old, new = write_model(tmp_path / "old", 1), write_model(tmp_path / "new", 2)
+    process.began = moment()
+    _updates.note_before_load(str(old))
+    change(old)
+    assert start(old).put("a") and start(old).put("a") == is_private
+    process.began = moment()
+    engine, replica = start(old), start(old)
+    engine.after_load = lambda: change(new)
+    engine.update(new)
+    del engine.after_load
+    replica.update(new)
+    assert engine.put("a") and replica.put("a") == is_private
+
+
+def test_a_branch_that_moves_during_a_start_does_not_name_its_values(start, monkeypatch):
+    branches = {"main": "old"}
+
+    def cached(model, name, revision):
+        return f"snapshots/{branches.get(revision or 'main', revision)}/{name}"
+
+    monkeypatch.setitem(sys.modules, "huggingface_hub", Record(try_to_load_from_cache=cached))
+    _updates.note_before_load("org/model")
+    assert start("org/model").put("a") and not start("org/model").put("a")
+    branches["main"] = "new"
+    assert start("org/model").put("a") and start("org/model").put("a")
+    assert _weights.identify("org/model", type("Pinned", (str,), {"resolved": "old"})("main")) == "commit old"
+
+
+@pytest.mark.parametrize("batches", [0, 1])
+def test_a_request_that_sglangs_backend_does_not_see_ends_the_name_of_discarded_weights(mounts, tmp_path, batches):
+    model = write_model(tmp_path / "model", 1)
+    with contextlib.closing(SglangScheduler(mounts(), model)) as engine:
+        engine.updater.scheduler = Record(forward_ct=7)
+        assert engine.put("a")
+        engine.discard_weights()
+        engine.updater.scheduler.forward_ct += batches
+        engine.update(model, is_emptied=False)
+        assert engine.put("a") == bool(batches)
+
+
+def test_vllms_scheduler_samples_no_lora_and_a_new_mode_keeps_its_blocks(mounts, tmp_path, monkeypatch):
+    lora, threads = write_model(tmp_path / "lora", 2), set()
+    with contextlib.closing(VllmCore(mounts(), write_model(tmp_path / "model", 1))) as engine:
+        monkeypatch.setattr(_weights, "_sample", lambda path, sample=_weights._sample: threads.add(threading.get_ident()) or sample(path))
+        engine.after_load = lambda: set_group_and_mode(lora)
+        engine.add_lora(Record(lora_name="a", lora_path=str(lora)))
+        assert engine.put("a", lora) and not engine.put("a", lora) and engine.put("b", lora)
+    assert threads and threading.get_ident() not in threads
+
+
+@pytest.mark.parametrize(("has_tokens", "blocks", "is_kept"), [(False, 1, True), (True, 1, False), (True, 2, True)])
+def test_vllm_announces_a_load_after_a_reset_and_keeps_no_needless_tokens(mounts, tmp_path, caplog, has_tokens, blocks, is_kept):
+    spec = {"kv_events_config": Record(enable_kv_cache_events=True, self_describing_kv_events=has_tokens), "blocks_per_chunk": blocks}
+    options = {"spec": spec, "groups": [Record(tokens_per_block=1, sliding_window_size_in_chunks=None)], "enable_kv_events": True,
+               "config": {"cache_config": Record(prefix_caching_hash_algo="sha256")}}
+    with contextlib.closing(VllmCore(mounts(), write_model(tmp_path / "model", 1), **options)) as engine:
+        def events_of_load():
+            request = Record(req_id="1", _offload_key_positions={}, get_offload_key_position=lambda _: 1)
+            engine.tier.submit_load(Record(job_id=1, keys=[b"a"], chunk_ids=[0], req_context=request))
+            engine.tier.drain_jobs()
+            return [(event.removed, event.removal_expected) for event in engine.tier.take_events()]
+
+        assert engine.put("a") and events_of_load() == [(False, is_kept)]
+        engine.reset_prefix_cache()
+        assert events_of_load() == [(True, False), (False, is_kept)]
+    assert ("Dynamo's router ignores them" in caplog.text) != has_tokens
 
 
 def test_a_commit_that_is_fetched_during_the_start_keeps_its_name(start, tmp_path, process, caplog):
@@ -578,7 +672,7 @@ def test_vllm_is_told_true_bytes_and_to_expect_removals(mounts):
     mount = mounts()
     engine = Vllm(mount, enable_kv_events=True)
     assert [engine.serve([], ["a", "b"]), engine.serve([], ["b", "c"])] == [2 * SIZE, SIZE]
-    assert [(event.keys, event.removal_expected) for event in engine.tier.take_events()] == [([b"a", b"b"], True), ([b"b", b"c"], True)]
+    assert [(event.keys, event.removal_expected) for event in engine.tier.take_events()] == [([b"a", b"b"], True), ([b"c"], True)]
     mount.evict_all()
     wait_for(engine.tier.has_pending_work)
     removed = collect(lambda: [key for event in engine.tier.take_events() if event.removed for key in event.keys], 3)
@@ -588,8 +682,8 @@ def test_vllm_is_told_true_bytes_and_to_expect_removals(mounts):
 
 def test_vllm_names_cover_the_layout_and_the_model(mounts):
     def namespace(layout="LBHNC", mamba_ssm_cache_dtype="auto", tag=None, **model):
-        whole = Record(model_config=Record(**{"model": "org/model", "revision": None} | model), speculative_config=None, load_config=None,
-                       cache_config=Record(mamba_ssm_cache_dtype=mamba_ssm_cache_dtype), attention_config=None)
+        whole = Record(model_config=Record(model="org/model", max_model_len=1, **{"revision": None} | model), speculative_config=None,
+                       cache_config=Record(mamba_ssm_cache_dtype=mamba_ssm_cache_dtype), attention_config=None, load_config=None)
         engine = Vllm(mount, layout, whole, tag=tag)
         engine.close()
         return engine.cache.namespace

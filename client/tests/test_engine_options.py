@@ -1,6 +1,7 @@
 """Which options of an engine go into its name, and the warnings of set-ups that cannot pay."""
 
 import dataclasses
+from pathlib import Path
 from types import SimpleNamespace as Record
 
 import pytest
@@ -102,3 +103,25 @@ def test_vllm_is_warned_of_set_ups_that_cannot_pay(caplog, monkeypatch, block, c
     whole = Record(model_config=Record(max_model_len=32768), cache_config=Record(prefix_caching_hash_algo=algorithm))
     _gain.check_vllm(Record(config=Record(groups=groups), blocks_per_chunk=1), chunks, whole)
     assert [warning in message for message in caplog.messages] == ([True] if warning else [])
+
+
+def test_llama_4_is_named_by_its_temperature_tuning():
+    def named(length, in_file=(), override=(), kind="llama4_text"):
+        model = Record(hf_text_config=Record(model_type=kind), max_model_len=length, try_get_generation_config=lambda: dict(in_file),
+                       override_generation_config=dict(override))
+        return _vllm_names._read_by_model(model)
+
+    on, off = {"attn_temperature_tuning": True}, {"attn_temperature_tuning": False}
+    assert named(32769) == named(1024, on) == named(1024, off, on) == on
+    assert named(32768) == named(32769, off) == off and named(32769, on, kind="llama") == {}
+
+
+def test_a_models_new_read_of_a_harmless_option_is_found(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).resolve().parents[2] / "scripts")
+    from engineslib import model_reads
+
+    (tmp_path / "models").mkdir()
+    known = "config.model_config.try_get_generation_config(), config.scheduler_config.max_num_seqs, self.seed, model_config.hf_overrides"
+    (tmp_path / "models/llama4.py").write_text(known)
+    (tmp_path / "models/new.py").write_text(known + ', getattr(model, "max_model_len"), config.model_config.seed')
+    assert model_reads.unknown("vllm", tmp_path, _vllm_options.SECTIONS) == ["new:generation_config", "new:max_model_len", "new:seed"]

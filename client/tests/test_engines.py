@@ -6,6 +6,7 @@ These need the released engines: those of the environment that scripts/clients o
 import importlib.util
 import os
 import sys
+import tracemalloc
 import types
 from pathlib import Path
 
@@ -163,18 +164,50 @@ def test_vllm_hears_of_stores_and_evictions(mounts):
     tier.shutdown()
 
 
-@needs_sglang_events
-def test_sglang_hears_of_stores_and_of_a_clear(mounts):
-    import tier_sglang
-    import tiers
+def allow_sglang_events():
+    import tier_sglang  # noqa: F401 (it installs the finder)
     from storage_modules import Finder
 
     for finder in sys.meta_path:
         if isinstance(finder, Finder) and finder.package == "sglang":
-            finder.real += ("sglang.srt.disaggregation.kv_events",)
+            finder.real += ("sglang.srt.disaggregation.kv_events", "sglang.srt.mem_cache.storage_events")
             finder.absent += ("zmq",)
     if importlib.util.find_spec("pydantic") is None:
         sys.meta_path.insert(0, Finder("pydantic", (), ("pydantic",)))
+
+
+@needs_sglang_events
+def test_an_announced_page_costs_sglang_at_most_1500_bytes(monkeypatch):
+    allow_sglang_events()
+    from fencefs._residency import Residency
+    from fencefs._sglang_events import Events
+    from sglang.srt.disaggregation.kv_events import BlockStored
+    from sglang.srt.mem_cache.storage_events import StorageEventReducer
+    from test_residency import Full
+
+    def page(number):
+        return f"{number:064x}", BlockStored([1 << 62 | number], 1 << 61 | number, list(range(1000, 1064)), 64, None)
+
+    monkeypatch.setattr(_releases, "is_untested", lambda _: False)
+    count, reducer, events = 22_000, StorageEventReducer(1), Events(Residency(Full(), lambda event: event.block_hashes[0]), None)
+    tracemalloc.start()
+    for start in range(0, count, 100):
+        events.residency.add(map(page, range(start, start + 100)))
+        published = reducer.update({}, local_shard=0, local_events=events.take())
+    assert events.take() == [] and published[0].token_ids == list(range(1000, 1064))
+    used, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    events.residency.close()
+    print(f"{used // count} bytes a page")
+    assert used <= 1500 * count
+
+
+@needs_sglang_events
+def test_sglang_hears_of_stores_and_of_a_clear(mounts):
+    import tier_sglang
+    import tiers
+
+    allow_sglang_events()
     from sglang.srt.disaggregation.kv_events import BlockRemoved, BlockStored
 
     mount = mounts()
@@ -274,7 +307,7 @@ def test_sglang_waits_for_a_clear_only_on_this_host_and_only_for_its_timeout(mou
     driver, calls = open_driver("sglang", mount, timeout=0.5), []
     driver.cache.clear = lambda *timeout, clear=driver.cache.clear, **wait: calls.append((timeout, wait)) or clear(*timeout, **wait)
     with mount.suspended():
-        assert not driver.backend.clear() and calls == [((0.5,), {"wait": "host"})]
+        assert not driver.backend.clear() and calls == [((0.5,), {"wait": "host", "logical": False})]
     driver.close()
 
 

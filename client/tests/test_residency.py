@@ -69,9 +69,9 @@ def test_a_key_that_is_stored_again_before_its_eviction_is_read_is_not_lost(moun
         assert all(put(cache, ["again"]))
         residency.add([("again", 1)])
         watched.holds = False
-        changes = collect(residency.take, 4)
+        changes = collect(residency.take, 3)
         watched.settle()
-        assert changes + residency.take() == [(True, 1), (True, 2), (True, 1), (False, 2)]
+        assert changes + residency.take() == [(True, 1), (True, 2), (False, 2)]
 
 
 def test_the_eviction_of_an_old_key_costs_the_mount_no_miss(mounts, monkeypatch):
@@ -123,6 +123,31 @@ def test_a_key_that_another_program_unlinked_is_lost_once_it_is_missed(mounts):
         (mount.tenant / "a").unlink()
         residency.doubt(["a", "b", "never announced"])
         assert collect(residency.take, 3)[2:] == [(False, 1)]
+
+
+def test_a_key_is_announced_once_and_again_after_a_reset():
+    with contextlib.closing(Residency(Full())) as residency:
+        assert [residency.add((key, key) for key in keys) for keys in ("ab", "abc")] == [2, 1]
+        assert residency.take() == [(True, key) for key in "abc"]
+        residency.note_reset()
+        assert [residency.add((key, key) for key in "ab") for _ in range(2)] == [2, 0]
+        assert residency.take() == [(False, "a"), (False, "b"), (True, "a"), (True, "b")]
+
+
+def test_beyond_the_limit_the_ends_of_the_least_used_prompts_are_withdrawn(caplog):
+    with contextlib.closing(Residency(Full(), limit=5)) as residency:
+        for prompt in ("ab", "klm"):
+            residency.add((key, key) for key in prompt)
+        residency.use("ab")
+        residency.add((key, key) for key in "xy")
+        assert [key for is_present, key in residency.take() if not is_present] == ["m", "l"]
+    assert "raise max_announced_blocks" in caplog.text
+
+
+@pytest.mark.parametrize("option", [0, True, "5", 1.5])
+def test_the_limit_is_a_positive_whole_number(option):
+    with pytest.raises(ValueError, match="max_announced_blocks must be"):
+        _residency.limit_of(option)
 
 
 class Full:

@@ -7,6 +7,7 @@ from types import SimpleNamespace as Record
 
 import fencefs
 import pytest
+from fencefs import _vllm_requests
 from fencefs._retention import HINT, Retentions, hint_in
 from mounts import PATIENCE, PROGRAM, SIZE, names, put, python, wait_for
 from test_adapters_alone import Sglang, Vllm
@@ -115,6 +116,7 @@ os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)
 with fencefs.Cache("/default") as cache:
     assert "Permission denied" in cache.release(["retained"]).error
+    assert "Permission denied" in cache.retain(["retained"], 600).error
 """
     with python(code, mount.root) as process:
         assert process.wait(PATIENCE) == 0
@@ -163,3 +165,87 @@ def test_a_hint_covers_the_blocks_in_memory_and_those_that_are_stored_later(moun
     engine.close()
     name = (lambda key: key.encode().hex()) if isinstance(engine, Vllm) else str
     assert [minutes(*mount.tenant.glob(f"*/{name(key)}")) for key in ("first", "second", "other")] == [expected, expected, 0]
+
+
+def test_a_longer_retention_outlasts_a_crash_and_reaches_an_overwrite(mounts):
+    mount, keys = mounts(), ["plain", "overwritten"]
+    with fencefs.Cache(mount.tenant) as cache:
+        assert all(put(cache, keys)) and all(cache.retain(keys, 600))
+        with (mount.tenant / "overwritten").open("wb", buffering=0) as value:
+            value.write(b"new")
+            assert all(cache.retain(keys, 36000)) and all(cache.retain(keys, 1200))
+    mount.kill()
+    subprocess.run(["umount", "--lazy", mount.root], check=True)
+    mount.start()
+    assert all(500 < minutes(mount.tenant / key) <= 600 for key in keys)
+
+
+@pytest.mark.parametrize(("longest", "expected"), [(None, [90, 90, 90, 90]), (60, [60, 60, 0, 30]), (0, [0, 0, 0, 0])])
+def test_the_default_applies_without_a_valid_hint_and_within_the_maximum(longest, expected):
+    assert list(map(Retentions("vllm", longest, 90).seconds_of, [None, "an hour", 0, 30])) == expected
+    with pytest.raises(ValueError, match="default_retain_seconds must be"):
+        Retentions("vllm", longest, "90")
+
+
+@pytest.mark.parametrize(("policy", "given", "expected"), [
+    ("24h", None, {HINT: 86400}), ("24h", {HINT: 5, "other": 1}, {HINT: 5, "other": 1}), ("in_memory", None, None),
+])
+def test_openais_member_becomes_a_hint(policy, given, expected):
+    convert = _vllm_requests._with_hint(lambda request: request.kv_transfer_params)
+    assert convert(Record(prompt_cache_retention=policy, kv_transfer_params=given)) == expected
+
+
+def test_a_further_turn_retains_each_old_block_once_and_puts_only_what_is_missing(mounts):
+    mount, sent = mounts(), []
+    engine = Vllm(mount, default_retain_seconds=3600)
+    engine.serve([], ["lost", "kept"])
+    assert engine.cache.delete([b"lost"]) == [True]
+    engine.cache.submit_retain = lambda keys, seconds, submit=engine.cache.submit_retain: sent.extend(keys) or submit(keys, seconds)
+    assert engine.serve([], ["lost", "kept", "new"]) == 2 * SIZE
+    engine.close()
+    assert sent.count(b"kept".hex()) == 1 and engine.cache.stats()["put"]["keys"] == 4 and engine.cache.stats()["touch"]["keys"] == 0
+    assert [minutes(path) > 0 for path in mount.tenant.glob("*/[!.]*")] == [True] * 3
+
+
+def test_a_block_whose_retention_was_refused_is_still_touched(mounts):
+    mount, keys, retentions = mounts(), names("k", 8), Retentions("vllm", 3600)
+    mount.run("quota", mount.root, "--tenant", "default", f"{11 * SIZE}B")
+    with fencefs.Cache(mount.tenant) as cache:
+        retentions.ask(cache, keys, 3600)
+        cache.drain()
+        assert all(put(cache, keys))
+        retentions.stored(cache, keys)
+        cache.drain()
+        cache.completions()
+        assert list(retentions.to_touch([*keys, "other"])) == [*keys[5:], "other"]
+
+
+class SglangWithTree(Sglang):
+    """Stands for SGLang's radix tree. The nodes 1, 2 and 3 have the pages of the prompt "abc"."""
+
+    pp_size, buffer_pipeline = 1, None
+    tree_core = Record(get_prefix_hash_values=lambda node: list("abc"[: node - 1]), get_hash_values=lambda node: ["abc"[node - 1]],
+                       get_parent_node_id=lambda node: node - 1, is_root=lambda node: not node, is_backuped=lambda node: True)
+
+    def on_release(self, req, *, checkpointed): ...
+
+    def checkpoint_into_tree(self, req, *, up_to): ...
+
+    def write_backup_storage(self, node):
+        self.serve(self.tree_core.get_prefix_hash_values(node), self.tree_core.get_hash_values(node))
+
+
+@pytest.mark.parametrize("is_streaming", [False, True])
+def test_sglang_stores_a_retained_start_again_but_no_page_that_it_is_still_copying(mounts, is_streaming):
+    mount = mounts()
+    engine = SglangWithTree(mount, default_retain_seconds=3600)
+    engine.write_backup_storage(2)
+    engine.ongoing_write_through = {3: Record(publish_node_ids=[3])}
+    engine.on_release(Record(last_node=object(), kv_hints=None), checkpointed=True)
+    request = Record(last_node=3, kv_hints=None, session=Record(streaming=is_streaming))
+    engine.checkpoint_into_tree(request, up_to=3)
+    engine.on_release(request, checkpointed=not is_streaming)
+    assert engine.cache.contains(list("abc")) == [True, True, False]
+    engine.write_backup_storage(3)
+    engine.close()
+    assert [minutes(path) > 0 for path in mount.tenant.glob("*/[!.]*")] == [True] * 3 and engine.cache.stats()["put"]["keys"] == 3

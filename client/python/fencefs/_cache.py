@@ -62,7 +62,19 @@ class Cache:
     and a failed `clear` raise. Any thread may use a cache, but not a forked child.
 
     A key is a str, or bytes that stand for their `hex()`. A buffer is a C-contiguous object with the buffer protocol, a
-    contiguous CPU tensor, or a list of them for a value in pieces.
+    contiguous CPU tensor, or a list of them for a value in pieces. Do not resize a tensor that is in use. For one that
+    O_DIRECT accepts, use `torch.frombuffer(fencefs.aligned_buffer(size), dtype=...)`.
+
+    A key has no lone surrogates. In its file's name, `%`, `/`, ASCII control characters and a leading dot are percent-encoded.
+    That name may have 1,024 bytes on a mount, and mostly 255 elsewhere.
+
+    A missing directory or tenant is created only on a mount. The constructor raises OSError if no drive works, or if a path is no
+    directory or lies on a mount outside a tenant. A plain directory works with a warning, but has no quota, eviction, retentions
+    or `clear`, and only the library's own events. In a pod, the library needs nothing but the pod's volume.
+
+    Ctrl-C interrupts the constructor, `Job.wait`, `drain` and `clear` at once, although the removal goes on. Other calls first
+    wait for their jobs. Before Python 3.14, stop daemon threads that pass tensors or generators before the process exits, or it
+    can crash.
     """
 
     def __init__(
@@ -81,9 +93,13 @@ class Cache:
         path: a directory, or a list of them in any order. Drives that are not mounted are used when they come, if one works now.
         namespace: a subdirectory for the keys.
         description: JSON text that says what the namespace stands for; puts keep it in the file `.description.json` there.
-        depth, bytes_in_flight: the most values and bytes in flight on each drive.
-        direct: whether buffers that are aligned to 4 KiB use O_DIRECT.
-        timeout: the seconds that a call to a drive may hang before the drive counts as stalled.
+        depth, bytes_in_flight: the most values and bytes in flight on each drive. While gets run, only one put is in flight. Puts are
+            also limited to an eighth of the drive's quota, but one may always run. The cache has one thread, and each drive at most
+            `depth + 6`, plus `min(depth, max(8, depth // drives))` for lookups.
+        direct: whether buffers that are aligned to 4 KiB use O_DIRECT. A drive on which that fails goes on without it.
+            With False, the page cache absorbs bursts of puts and serves repeated gets.
+        timeout: the seconds that a call to a drive may hang before the drive counts as stalled. The constructor accepts a drive
+            that has not answered by then.
         events: whether to read the mount's event feed, for `events()`.
         """
         paths = [path] if isinstance(path, str | bytes | os.PathLike) else path
@@ -105,12 +121,19 @@ class Cache:
         """Puts values, given in the order of their prompt.
 
         A key that is there keeps its value and gives True. A value that has another length or was found unreadable is
-        replaced, and the key keeps its pin or retention.
+        replaced, and the key keeps its pin, its retention and its own time to live. Only a pin that would exceed the tenant's limit
+        is dropped, with a warning.
+
+        Such a replacement writes a named temporary file, as does any put in a plain directory or without O_TMPFILE. If the process
+        exits meanwhile, a key that begins with `.tmp` stays until it is evicted.
         """
         return self._run("put", keys, buffers)
 
     def get(self, keys: Keys, buffers: Iterable[Value]) -> Results:
-        """Fills the buffers. A value of another length is a miss. The buffer of a failed read may be partly overwritten."""
+        """Fills the buffers. A value of another length is a miss. The buffer of a failed read may be partly overwritten.
+
+        Such a value is not deleted, since the buffer may be wrong. This cache takes it for missing until a put or a get succeeds.
+        """
         return self._run("get", keys, buffers)
 
     def contains(self, keys: Keys, *, background: bool = False) -> Results:
@@ -124,7 +147,8 @@ class Cache:
     def touch(self, keys: Keys) -> Results:
         """Counts a use of the keys, given in the order of their prompt, without reading them. Tells which are there.
 
-        It postpones their time to live as touch(1) does, and the mount counts neither hits nor misses.
+        It postpones their time to live as touch(1) does, and the mount counts neither hits nor misses. A caller that may only
+        read the file does not postpone the time to live.
         """
         return self._run("touch", keys)
 
@@ -132,6 +156,7 @@ class Cache:
         """Protects keys, given in the order of their prompt, from eviction and expiry for `seconds`. Tells which are protected.
 
         A later deadline stays. If the tenant reaches its limit for pins, that key and those after it count as `failed`.
+        Each drive has its own limit. This is no use of the keys, and all fail with a daemon of 0.4.0 or older.
         """
         return self._run("retain", keys, _retention(seconds))
 
@@ -143,6 +168,7 @@ class Cache:
         """Removes everything of the tenant, in all its directories and on every drive, and returns when that is complete.
 
         Raises OSError otherwise: TimeoutError after `timeout` seconds. No put that was submitted earlier appears afterwards.
+        A drive that fails does not keep the others from being cleared.
         With `wait="host"` it does not wait for the other hosts of a fleet, and logs those that have yet to follow.
         With `logical=True` the keys are only hidden, so puts work again sooner. The daemon deletes their files afterwards.
         """
@@ -194,12 +220,32 @@ class Cache:
         self._native.drain()
 
     def events(self) -> list[Event]:
-        """Takes the events since the last call, without waiting. Needs `events=True`."""
+        """Takes the events since the last call, without waiting. Needs `events=True`.
+
+        The library adds the reasons `deleted`, for a key that this cache deleted, and `damaged`, for a value that it could not load.
+        A key may have been put again since its event, so look it up before you act.
+        """
         _log(self._native.warnings())
         return [Event(*event) for event in self._native.events()]
 
     def stats(self) -> dict[str, Any]:
-        """The counts, bytes and times of each call, and the state of each drive, without waiting."""
+        """The counts, bytes and times of each call, and the state of each drive, without waiting.
+
+        It also starts a check of the drives, whose result the next call shows. All counts begin when the cache is opened.
+
+        put, get, contains, touch, delete: the `jobs`, `keys`, `bytes` and `seconds` of finished jobs, and the keys by their result as
+            `hits`, `misses` and `errors`. Background lookups are not counted.
+        jobs_in_flight: the number of jobs that have not ended.
+        healthy: whether at least one drive is `ready`.
+        drives: a dict for each drive, with these members:
+            path, state: the cache's directory, and `ready`, `stalled`, `unreachable` or `failing`.
+            mounted: false for a plain directory, and for a drive that has been missing since the cache was opened.
+            storage_id, quota_bytes: the identity of the drive's store, and the quota that applies there.
+            read_bytes, written_bytes: what this cache has moved.
+            direct_bytes, borrowed_bytes: how much of that used O_DIRECT, and how much was read through lent descriptors.
+            damaged: the number of values that were unreadable or had another length than their buffer.
+            errors, last_error: the number of failures, and the message of the latest.
+        """
         stats: dict[str, Any] = json.loads(self._native.stats())
         _log(self._native.warnings())
         return stats

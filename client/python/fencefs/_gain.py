@@ -1,4 +1,16 @@
-"""Warns of set-ups in which the disk tier can save little or nothing."""
+"""Warns of set-ups in which the disk tier can save little or nothing.
+
+The values of a prompt of 32,768 tokens over all ranks, computed from the models' configurations for 16 bits. fp8 halves the sizes.
+
+                            vLLM, blocks of 64      SGLang, pages of 64    SGLang, pages of 1    LMCache, chunks of 256
+  Llama-3.1-8B              512 x 8 MiB             512 x 8 MiB            32,768 x 128 KiB      128 x 32 MiB
+  Llama-3.1-70B, 8 ranks    512 x 20 MiB            4,096 x 2.5 MiB        262,144 x 40 KiB      1,024 x 10 MiB
+  DeepSeek-V3, 8 ranks      512 x 4.3 MiB           512 x 4.3 MiB          32,768 x 69 KiB       128 x 17 MiB
+  Qwen3-Next-80B, 4 ranks   105 x 15 MiB (of 320)   2,048 x 768 KiB        131,072 x 12 KiB      about 408 x 15 MiB
+
+For Qwen3-Next, SGLang also stores states of 18 MiB. For Llama-70B, 30 TB in pages of 1 are 730 million files, and 8 GiB of vLLM's host
+memory hold 26,176 tokens.
+"""
 
 import os
 from typing import Any

@@ -20,7 +20,8 @@ class Section:
     """
 
     def __init__(self, always: str = "", when_set: str = "", harmless: str = "") -> None:
-        self.left_out = frozenset(f"{always} {harmless}".split())
+        self.harmless = frozenset(harmless.split())
+        self.left_out = self.harmless | frozenset(always.split())
         self.declared = self.left_out | frozenset(when_set.split())
 
 

@@ -1,11 +1,15 @@
-"""Takes a retention from a request's hint, and applies it to the request's blocks, also to those that are stored later."""
+"""Takes a retention from a request's hint, and applies it to the request's blocks, also to those that are stored later.
+
+A block that is stored later is retained when its put ends, for the time that remains. Puts end in any order, so at the tenant's limit a
+new block may be retained although an earlier one was refused. A retention that fails is not tried again before the next request.
+"""
 
 import collections
 import itertools
 import math
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, TypeGuard
 
 from fencefs import _namespace
@@ -14,10 +18,11 @@ from fencefs._job import Job
 
 HINT = "fencefs.retain_seconds"
 _ACTION_TYPE, _PAYLOAD_MEMBER = HINT.split(".")
-# The most keys that wait for their put, and the most that wait for the mount.
+# The most keys whose deadlines are remembered, and the most that wait for the mount.
 _MAX_KEYS = 1 << 17
 _LONGEST_SECONDS = (1 << 32) - 1
 _SECONDS_BETWEEN_WARNINGS = 10.0
+_SECONDS_BETWEEN_TOUCHES = 600.0
 
 
 def _is_seconds(value: object) -> TypeGuard[float]:
@@ -37,35 +42,49 @@ def hint_in(params: object, envelope: object = None, prefix: str = "") -> object
 
 
 class Retentions:
-    """The retentions of one adapter. `longest` is its option `max_retain_seconds`. No call waits for the mount.
+    """The retentions of one adapter. `longest` and `default` are its options `max_retain_seconds` and `default_retain_seconds`.
 
-    The owner of a cache discards the completions.
+    No call waits for the mount. The owner of a cache discards the completions.
     """
 
-    def __init__(self, engine: str, longest: Any) -> None:
-        if longest is not None and not _is_seconds(longest):
-            raise ValueError(f"max_retain_seconds must be a number of seconds that is not negative, not {longest!r}")
-        self._engine, self._longest = engine, min(longest or 0, _LONGEST_SECONDS)
-        self.is_on = self._longest > 0
+    def __init__(self, engine: str, longest: Any, default: Any = None) -> None:
+        for option, value in (("max_retain_seconds", longest), ("default_retain_seconds", default)):
+            if value is not None and not _is_seconds(value):
+                raise ValueError(f"{option} must be a number of seconds that is not negative, not {value!r}")
+        self._engine = engine
+        self._longest = min(longest or 0, _LONGEST_SECONDS)
+        self._default = float(min(default or 0, _LONGEST_SECONDS if longest is None else self._longest))
+        self.takes_hints = self._longest > 0
+        self.is_on = self.takes_hints or self._default > 0
         self._lock = threading.Lock()
         # By name, oldest first: the monotonic time until which a request wants the key.
         self._deadlines: collections.OrderedDict[str, float] = collections.OrderedDict()
-        # The jobs that may be unfinished, each with its number of keys.
-        self._jobs: collections.deque[tuple[Job, int]] = collections.deque()
+        # The jobs that may be unfinished, each with its keys.
+        self._jobs: collections.deque[tuple[Job, list[str]]] = collections.deque()
         self._keys_in_jobs = 0
+        # The retained keys that were put or touched, with the monotonic time of that.
+        self._used: dict[str, float] = {}
         self._next_warning = 0.0
 
     def seconds_of(self, hint: object) -> float:
         """How long a request with this hint is retained, or 0. The hint comes from a stranger, so no warning quotes it."""
         if hint is None:
-            return 0
-        if not self.is_on:
+            return self._default
+        if not self.takes_hints:
             self._warn(f"a request's {HINT} is ignored, because the fencefs adapter has no max_retain_seconds", math.inf)
         elif not _is_seconds(hint):
             self._warn(f"a request's {HINT} is ignored, because it must be a number of seconds that is not negative")
         else:
             return float(min(hint, self._longest))
-        return 0
+        return self._default
+
+    def begin(self, cache: Cache, names: Iterable[str], seconds: float) -> None:
+        """Protects a prompt while its request runs, for an adapter that calls `ask` at the request's end.
+
+        It leaves out the keys that earlier requests have retained for at least half of that time, so a chat's turn sends a key once.
+        """
+        enough = time.monotonic() + seconds / 2
+        self.ask(cache, [name for name in names if self._deadlines.get(name, 0) < enough], seconds)
 
     def ask(self, cache: Cache, names: Iterable[str], seconds: float) -> None:
         """Retains those of a prompt's keys that the disk has, and remembers all of them for `stored`."""
@@ -74,7 +93,8 @@ class Retentions:
             for key in keys:
                 self._deadlines[key] = max(deadline, self._deadlines.pop(key, deadline))
             while len(self._deadlines) > _MAX_KEYS:
-                self._deadlines.popitem(last=False)
+                oldest, _ = self._deadlines.popitem(last=False)
+                self._used.pop(oldest, None)
             self._submit(cache, keys, seconds)
 
     def stored(self, cache: Cache, names: Iterable[str]) -> None:
@@ -83,17 +103,42 @@ class Retentions:
             return
         with self._lock:
             now = time.monotonic()
-            for deadline, keys in itertools.groupby(names, lambda name: self._deadlines.pop(name, now)):
+            for deadline, group in itertools.groupby(names, lambda name: self._deadlines.get(name, now)):
                 if deadline > now:
-                    self._submit(cache, list(keys), deadline - now)
+                    keys = list(group)
+                    self._used.update(dict.fromkeys(keys, now))
+                    self._submit(cache, keys, deadline - now)
+
+    def to_touch(self, names: Iterable[str]) -> Iterator[str]:
+        """Leaves out the retained keys that were used recently: within ten minutes, and within the time that they have left.
+
+        A touch costs five times as much as a retention, and matters to such a key only once its retention has ended.
+        """
+        with self._lock:
+            self._collect_jobs()
+        now = time.monotonic()
+        for name in names:
+            left = self._deadlines.get(name, now) - now
+            if left <= 0:
+                yield name
+            elif now - self._used.get(name, -math.inf) >= min(left, _SECONDS_BETWEEN_TOUCHES):
+                self._used[name] = now
+                yield name
+
+    def _collect_jobs(self) -> None:
+        while self._jobs and self._jobs[0][0].done():
+            job, keys = self._jobs.popleft()
+            self._keys_in_jobs -= len(keys)
+            # A key whose retention was refused needs its touches.
+            for key in itertools.compress(keys, job.wait().results.failed):
+                self._used.pop(key, None)
 
     def _submit(self, cache: Cache, keys: list[str], seconds: float) -> None:
-        while self._jobs and self._jobs[0][0].done():
-            self._keys_in_jobs -= self._jobs.popleft()[1]
+        self._collect_jobs()
         if self._keys_in_jobs > _MAX_KEYS:
             self._warn("a request's retention is dropped, because the fencefs mount does not keep up with them")
         elif keys:
-            self._jobs.append((cache.submit_retain(keys, seconds), len(keys)))
+            self._jobs.append((cache.submit_retain(keys, seconds), keys))
             self._keys_in_jobs += len(keys)
 
     def _warn(self, message: str, pause: float = _SECONDS_BETWEEN_WARNINGS) -> None:

@@ -82,6 +82,8 @@ def check_fit(storage: type) -> None:
     from sglang.srt.managers.io_struct import CheckWeightsReqInput, UpdateWeightFromDiskReqInput
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+    from sglang.srt.mem_cache.unified_cache.unified_tree_core_interface import UnifiedTreeCoreInterface
+    from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
     from sglang.srt.server_args import PortArgs, ServerArgs
 
     require_overrides(storage, HiCacheStorage)
@@ -101,4 +103,8 @@ def check_fit(storage: type) -> None:
     require(LoRARef, "lora_name", "lora_path")
     require(UpdateWeightFromDiskReqInput, "model_path", "load_format", "flush_cache")
     require(CheckWeightsReqInput, "action")
-    require(weight_updater(), "offload_tags")
+    require(weight_updater(), "offload_tags", "scheduler")
+    require(UnifiedRadixCache, "reset", "on_release", "write_backup_storage")
+    require_call(UnifiedRadixCache.on_release, "self", "req", checkpointed=True)
+    require_call(UnifiedRadixCache.write_backup_storage, "self", "node_id")
+    require(UnifiedTreeCoreInterface, "get_prefix_hash_values", "get_hash_values", "is_root", "is_backuped")

@@ -41,6 +41,8 @@ def _watch_updater(server: Any) -> tuple[str | None, Updates]:
     if _WATCHED not in vars(updater):
         if server.hicache_storage_backend != "dynamic":
             _namespace.warn_of_unknown("sglang", "the backend was attached after the start, and has not seen earlier updates")
+        if getattr(server, "weight_cache_mode", None) == "client":
+            _namespace.warn_of_unknown("sglang", "--weight-cache-mode client takes them from another process")
         weights = _weights.identify(server.model_path, server.revision)
         updates = Updates("sglang", _launch(server), server.model_path, weights)
         _Calls(server, updates).wrap(updater)
@@ -74,6 +76,7 @@ class _Calls:
     def __init__(self, server: Any, updates: Updates) -> None:
         self._server, self._updates = server, updates
         self._has_flushed = False
+        self._batches: int | None = None
 
     def wrap(self, updater: type) -> None:
         wrappers: dict[str, Callable[..., Any]] = {
@@ -108,6 +111,7 @@ class _Calls:
         """Every kind of update calls this once it has changed the weights. Only one from the disk has a path."""
         is_done, message = call(manager, recv_req, success, message)
         model = getattr(recv_req, "model_path", None) if success else None
+        self._note_batches(manager)
         self._updates.record(model, self._server.revision, model and recv_req.load_format, is_memory_empty=is_done and recv_req.flush_cache)
         self._has_flushed = True
         return is_done, message
@@ -115,8 +119,16 @@ class _Calls:
     def _release(self, call: Callable[..., Any], manager: Any, recv_req: Any) -> Any:
         result = call(manager, recv_req)
         if "weights" in manager.offload_tags and self._server.enable_memory_saver and not self._server.enable_weights_cpu_backup:
+            self._note_batches(manager)
             self._updates.discard()
         return result
+
+    def _note_batches(self, manager: Any) -> None:
+        """The backend hears nothing of a short request, but may later be given the pages that discarded weights have made for it."""
+        batches = getattr(getattr(manager, "scheduler", None), "forward_ct", None)
+        if batches != self._batches:
+            self._updates.serve()
+        self._batches = batches
 
     def _check(self, call: Callable[..., Any], manager: Any, recv_req: Any) -> Any:
         """The action "reset_tensors" fills the weights with random numbers."""

@@ -1,4 +1,12 @@
-"""Follows the updates of an engine's weights in place, so that each set of weights has a namespace of its own."""
+"""Follows the updates of an engine's weights in place, so that each set of weights has a namespace of its own.
+
+- Safetensors files that are loaded while the engine's memory has no old blocks give a namespace that all engines share which had the
+  same start and loaded the same files in the same order. An engine that starts with those files has another.
+- A reload of the same files keeps the namespace, and so does SGLang's rollback of a failed update to unchanged files.
+- A return to the first files, with no other blocks in memory, returns to the first namespace.
+- Anything else gives a private namespace: a trainer's weights, files that change during the update, old blocks in memory, a failed
+  update, a request that is served with discarded weights, and any update under a backend that SGLang has attached after its start.
+"""
 
 import contextlib
 import os
@@ -11,6 +19,8 @@ from fencefs import _namespace, _weights
 from fencefs._cache import Cache, logger
 
 _RETRY_SECONDS = 10.0
+# By their plain paths.
+_snapshots: dict[str, _weights.Snapshot] = {}
 
 
 def _process_start_ns() -> int:
@@ -18,6 +28,19 @@ def _process_start_ns() -> int:
     # The field `starttime` of proc_pid_stat(5). The command's name before it may have spaces.
     ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19]) + 1
     return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+
+
+def note_before_load(model: object, revision: str | None = None) -> None:
+    """For the plug-ins: the engine of this process is about to load a model, or the like, for its start."""
+    if isinstance(model, str) and model:
+        _snapshots[_weights.plain_path(model)] = _weights.Snapshot(model, revision)
+
+
+def _change_during_start(model: str, start_ns: int) -> object:
+    snapshot = _snapshots.get(_weights.plain_path(model))
+    if snapshot is not None and snapshot.has_branch_moved():
+        return f"the commit of {model}"
+    return _weights.changed_since(model, start_ns, snapshot)
 
 
 def trusts_peers(option: object) -> bool:
@@ -35,8 +58,8 @@ class Updates:
         """Joins the namespace's description. Equal in engines that have loaded the same files in the same order."""
         self._engine, self._launch, self._count = engine, launch, 0
         self._first = self._last = (_weights.plain_path(model), weights)
-        # The model that the engine is loading, and the times of its files before that.
-        self._loading: tuple[str, object] | None = None
+        # The model that the engine is loading.
+        self._loading: _weights.Snapshot | None = None
         # While the weights are discarded and nothing has been served: the files that they were, and their mark.
         self._discarded: tuple[tuple[object, str | None], str | None] | None = None
 
@@ -44,7 +67,7 @@ class Updates:
         """Call it once the files of the start are sampled. The engine has loaded them earlier, and they may have changed since."""
         try:
             start = _process_start_ns()
-            changes = (_weights.changed_since(path, start) for path in paths if isinstance(path, str))
+            changes = (_change_during_start(path, start) for path in paths if isinstance(path, str))
             cause = next((f"{path} has changed since the engine's process began" for path in changes if path), None)
         except OSError as error:
             cause = f"the times of their files cannot be read ({error})"
@@ -81,7 +104,7 @@ class Updates:
 
     def begin(self, model: str) -> None:
         """The engine is about to load the files of `model`."""
-        self._loading = (model, _weights.file_times(model))
+        self._loading = _weights.Snapshot(model)
 
     def record(self, model: str | None, revision: str | None, load_format: object, is_memory_empty: bool) -> None:
         """The engine has loaded the files of `model`, or with None anything else. Blocks that it has kept will taint new ones."""
@@ -90,7 +113,7 @@ class Updates:
             if model is not None and _weights.doubt(model, revision, load_format) is None:
                 weights = _weights.identify(model, revision)
         before, self._loading = self._loading, None
-        if model is not None and weights is not None and before != (model, _weights.file_times(model)):
+        if weights is not None and (before is None or before.model != model or not before.has_same_files()):
             weights = None
             if before is not None:
                 _namespace.warn_of_private(self._engine, f"the files of {model} have changed during the update")
@@ -125,9 +148,12 @@ class Follower:
         self._lock = threading.Lock()
         self._next_try = 0.0
 
+    def is_current(self) -> bool:
+        return self._updates is None or self._updates.mark == self._mark
+
     def catch_up(self) -> bool:
         """Call it before each use of the cache. False means that the cache is still that of other weights, and must not be used."""
-        if self._updates is None or self._updates.mark == self._mark:
+        if self._updates is None or self.is_current():
             return True
         with self._lock:
             self._updates.serve()

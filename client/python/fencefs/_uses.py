@@ -1,4 +1,7 @@
-"""Tells the mount of the prefixes that an engine serves from its own memory, which it would otherwise evict as unused."""
+"""Tells the mount of the prefixes that an engine serves from its own memory, which it would otherwise evict as unused.
+
+A touch does not store an evicted block again. At their limit, touches take up to a sixth of a core in a development build.
+"""
 
 import itertools
 import threading

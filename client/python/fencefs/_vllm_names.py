@@ -58,7 +58,7 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
     return Naming("vllm", options, legacy, Facts(_weights.plain_path(config.model.name), plain),
                   lambda: Facts(config.model.name, given | {"weights": _weights.identify_as_0_3_0(model.model, model.revision)}),
                   was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model), sampled=(model.model, draft_model),
-                  engine_options=_options.those_set(whole, SECTIONS, _without_effect(whole)) | _long_rope(model) | _image_room(model))
+                  engine_options=_options.those_set(whole, SECTIONS, _without_effect(whole)) | _read_by_model(model))
 
 
 def _without_effect(whole: Any) -> list[str]:
@@ -75,6 +75,22 @@ def _without_effect(whole: Any) -> list[str]:
     return [path for path, is_so in is_without_effect.items() if is_so]
 
 
+def _read_by_model(model: Any) -> dict[str, Any]:
+    """What a model's own code makes of options that are harmless for other models. scripts/adapters finds such reads."""
+    return _long_rope(model) | _image_room(model) | _temperature_tuning(model)
+
+
+def _temperature_tuning(model: Any) -> dict[str, bool]:
+    """Llama 4 scales its queries if the generation configuration says so, and by default with a long `max_model_len`.
+
+    The name has either value, since earlier versions have stored the blocks of both under one name.
+    """
+    if getattr(getattr(model, "hf_text_config", None), "model_type", None) != "llama4_text":
+        return {}
+    generation = model.try_get_generation_config() | model.override_generation_config
+    return {"attn_temperature_tuning": bool(generation.get("attn_temperature_tuning", model.max_model_len > 32768))}
+
+
 def _long_rope(model: Any) -> dict[str, bool]:
     """With LongRoPE, a `max_model_len` beyond the length of the training selects other factors for all positions."""
     config = getattr(model, "hf_text_config", None)
@@ -88,8 +104,12 @@ def _long_rope(model: Any) -> dict[str, bool]:
 
 
 def _image_room(model: Any) -> dict[str, int]:
-    """Nemotron's models with dynamic resolution shrink images to fit `max_model_len`, and vLLM's hash of an image lacks its size."""
-    vision = getattr(getattr(model, "hf_config", None), "vision_config", None)
+    """Nemotron's models with dynamic resolution shrink images to fit `max_model_len`, and dots3 does so with videos.
+
+    vLLM's hash of an image or video lacks its size.
+    """
+    config = getattr(model, "hf_config", None)
+    vision = getattr(config, "vision_config", None)
     arguments = getattr(vision, "args", None)
-    is_dynamic = isinstance(arguments, Mapping) and "min_num_patches" in arguments
+    is_dynamic = isinstance(arguments, Mapping) and "min_num_patches" in arguments or getattr(config, "model_type", None) == "dots3_note"
     return {"model_config.max_model_len": model.max_model_len} if is_dynamic and model.original_max_model_len is not None else {}

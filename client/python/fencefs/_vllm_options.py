@@ -11,10 +11,10 @@ SECTIONS = {
     "additional_config": Section(
         harmless="decode_backend gdn_prefill_backend kda_prefill_backend kda_decode_backend",
     ),
-    # A tokenizer decides only the tokens, which are in the keys. `max_model_len` counts where it decides LongRoPE or an image's size.
+    # A tokenizer decides only the tokens, which are in the keys. `_vllm_names._read_by_model` has the exceptions for some models.
     "model_config": Section(
         always="""
-            model model_weights dtype hf_config_path revision code_revision max_model_len quantization quantization_config
+            model model_weights dtype hf_config_path revision code_revision quantization quantization_config
             disable_sliding_window hf_overrides
         """,
         when_set="runner convert trust_remote_code config_format model_class_overrides model_impl",
@@ -25,7 +25,7 @@ SECTIONS = {
             enable_prompt_embeds served_model_name hf_token generation_config override_generation_config masked_token_ids
             enable_sleep_mode sleep_preserve_parameter_names sleep_mode_backend sleep_mode_offload_cudagraph enable_nccl_comm_suspend
             checkpoint_prepare_on_startup enable_cumem_allocator logits_processors io_processor_plugin renderer_num_workers
-            disable_cascade_attn
+            disable_cascade_attn max_model_len
         """,
     ),
     "multimodal_config": Section(

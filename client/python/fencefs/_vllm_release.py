@@ -9,7 +9,7 @@ from fencefs._vllm_names import OPTIONS
 
 with _releases.needs("vllm", "0.34.0"):
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
-    from vllm.v1.kv_offload.base import Locality, LookupResult, Medium, OffloadingEvent, OffloadingGaugeMetadata, ReqContext
+    from vllm.v1.kv_offload.base import Locality, LookupResult, Medium, OffloadingEvent, OffloadingGaugeMetadata, OffloadPolicy, ReqContext
     from vllm.v1.kv_offload.file_mapper import FileMapper
     from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
@@ -38,6 +38,11 @@ def primary_memory(primary: Any) -> memoryview:
 def materialize(job: TransferJob) -> bool:
     """Since 0.36, a load has no keys or chunks before this call. False if the primary tier has no room, or the job is cancelled."""
     return not hasattr(job, "materialize") or bool(job.materialize())
+
+
+def wants_all_blocks() -> RequestPreferences:
+    """Has vLLM offer the tier all of a request's blocks, and not only those that it computes."""
+    return RequestPreferences(policy=OffloadPolicy(value="request_level"))
 
 
 def keys_before(request: ReqContext, end: int | None) -> list[bytes]:
@@ -78,7 +83,12 @@ def check_fit(tier: type, lookups: type) -> None:
         require(ParentContext, "kv_view")
     if unknown := sorted(set(getattr(TransferJob, "__abstractmethods__", ())) - {"materialize", "keys", "chunk_ids"}):
         raise ImportError(f"TransferJob has the new method {unknown[0]}")
-    require(SecondaryTierManager, "block_size_bytes", *(name for name in vars(tier) if not name.startswith("_")))
+    # Older releases always set their memory up at once.
+    members = vars(tier).keys() - {"allows_deferred_primary"}
+    require(SecondaryTierManager, "block_size_bytes", *(name for name in sorted(members) if not name.startswith("_")))
+    require(OffloadPolicy, "REQUEST_LEVEL")
+    require_call(RequestPreferences, policy=None)
+    require(config.ModelConfig, "try_get_generation_config", "override_generation_config")
     require(TransferJob, "keys", "chunk_ids")
     require(AsyncLookupManager, "batch_lookup", "lookup", "flush", "mark_miss", "mark_present", "cleanup", "shutdown")
     require_call(AsyncLookupManager, tier_type=None)
@@ -95,7 +105,7 @@ def check_fit(tier: type, lookups: type) -> None:
     require(MultiConnector, "sub_connectors")
     require_call(MultiConnector.get_num_new_matched_tokens, "self", "request", "num_computed_tokens")
     require(config.CacheConfig, "prefix_caching_hash_algo")
-    require(EngineCore, "collective_rpc", "sleep", "add_lora", "add_request")
+    require(EngineCore, "collective_rpc", "sleep", "add_lora", "add_request", "reset_prefix_cache")
     require_call(EngineCore.collective_rpc, "self", "method", "timeout", "args", "kwargs")
     require(LoRARequest, "lora_name", "lora_path")
     require(config, *OPTIONS)

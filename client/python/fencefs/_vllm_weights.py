@@ -1,7 +1,6 @@
 """Watches vLLM's engine core for new weights and for LoRA adapters, since vLLM tells a tier of neither."""
 
 import contextlib
-import dataclasses
 import functools
 import os
 import re
@@ -11,8 +10,8 @@ from concurrent.futures import Future
 from typing import Any
 
 from fencefs import _callers, _namespace, _weights
-from fencefs._cache import logger
 from fencefs._updates import Updates
+from fencefs._vllm_loras import Loras
 from fencefs._vllm_peers import Peers
 
 # The workers' methods that are known to leave the weights and the model as they are. Any other one ends the name.
@@ -26,14 +25,6 @@ _HARMLESS_CALLS = frozenset("""
 """.split())
 # The names of methods and functions that are updates of the weights.
 _CHANGES_WEIGHTS = re.compile(r"_*(update|reload|load|reset|sync)_\w*(weights\w*|weight|params?)|finish_weight_update")
-_LORA_CONFIG = "adapter_config.json"
-
-
-@dataclasses.dataclass
-class _Lora:
-    times: object
-    weights: str | None
-    suffix: str | None
 
 
 def _wrap(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
@@ -60,11 +51,12 @@ class EngineWeights:
         self.config = _callers.find("vllm_config", "model_config")
         self.identity: str | None = None
         self.updates: Updates | None = None
-        self._has_lora_suffixes, self._has_tag = has_lora_suffixes, has_tag
+        self._has_lora_suffixes = has_lora_suffixes
+        self._has_tag = has_tag
         self._warned_calls: set[str] = set()
-        self._loras: dict[tuple[str, str], _Lora] = {}
+        self._loras = Loras()
         # By the id of each request with a LoRA adapter: vLLM's LoRARequest, and the suffix.
-        self._suffixes: dict[str, tuple[Any, str | None]] = {}
+        self._suffixes: dict[str, tuple[Any, Future[str | None]]] = {}
         self._running: set[str] = set()
         self._has_blocks = False
         self._peers: Peers | None = None
@@ -99,15 +91,22 @@ class EngineWeights:
         """False if the request's blocks may come from the weights of another engine."""
         return self._peers is None or self._peers.is_own(request_id)
 
+    def is_sampling(self, request_id: str) -> bool:
+        """Whether `suffix` would wait for the samples of the request's LoRA adapter."""
+        return request_id in self._suffixes and not self._suffixes[request_id][1].done()
+
     def suffix(self, request_id: str) -> str | None:
         """What follows the request's keys in their names. None if they must stay off the disk."""
-        return self._suffixes.get(request_id, (None, ""))[1]
+        return self._suffixes[request_id][1].result() if request_id in self._suffixes else ""
+
+    def close(self) -> None:
+        self._loras.close()
 
     def check_lora(self, request_id: str) -> None:
         """Call it before a put. A worker may have read the request's LoRA adapter after the request came, and found other files."""
         if request_id in self._suffixes:
             lora = self._suffixes[request_id][0]
-            self._suffixes[request_id] = (lora, self._suffix_of(lora))
+            self._suffixes[request_id] = (lora, self._loras.suffix(lora))
 
     def begin(self, request_id: str) -> None:
         self._running.add(request_id)
@@ -193,45 +192,18 @@ class EngineWeights:
         return result
 
     def _add_lora(self, call: Callable[..., Any], lora_request: Any) -> Any:
-        name, path = lora_request.lora_name, os.path.expanduser(lora_request.lora_path)
-        before = _weights.file_times(path)
+        if not self._has_lora_suffixes:
+            return call(lora_request)
+        # Local files may change while the workers read them. An adapter from a hub is not here before that.
+        if os.path.exists(os.path.expanduser(lora_request.lora_path)):
+            self._loras.suffix(lora_request)
         is_added = call(lora_request)
-        if self._suffix_of(lora_request) and _weights.file_times(path) != before:
-            self._keep_off_disk(name, path)
+        self._loras.suffix(lora_request)
         return is_added
 
     def _add_request(self, call: Callable[..., Any], request: Any, *others: Any, **options: Any) -> Any:
-        if request.lora_request is not None:
-            self._suffixes[request.request_id] = (request.lora_request, self._suffix_of(request.lora_request))
+        if request.lora_request is not None and self._has_lora_suffixes:
+            self._suffixes[request.request_id] = (request.lora_request, self._loras.suffix(request.lora_request))
         if self._peers is not None:
             self._peers.begin(request)
         return call(request, *others, **options)
-
-    def _suffix_of(self, request: Any) -> str | None:
-        """vLLM's keys have only a LoRA adapter's name and path."""
-        if not self._has_lora_suffixes:
-            return ""
-        name, path = request.lora_name, os.path.expanduser(request.lora_path)
-        times, known = _weights.file_times(path), self._loras.get((name, path))
-        if known is not None and (known.times == times or known.suffix is None):
-            return known.suffix
-        weights, cause = None, f"the files at {path} cannot be read"
-        with contextlib.suppress(OSError):
-            weights, cause = _weights.identify(path, None, _LORA_CONFIG), _weights.doubt(path, None, config=_LORA_CONFIG) or ""
-        if known is None:
-            suffix = f".{_namespace.digest(weights)}" if weights else ""
-            known = self._loras[name, path] = _Lora(times, weights, suffix)
-            if weights:
-                _namespace.log("vllm", f"fencefs keys that end in {suffix}: the LoRA adapter {name} at {path}, {weights}")
-            if cause:
-                _namespace.warn_of_unknown("vllm", f"of the LoRA adapter {name}, {cause}")
-        elif weights != known.weights:
-            self._keep_off_disk(name, path)
-        known.times = times
-        return known.suffix
-
-    def _keep_off_disk(self, name: str, path: str) -> None:
-        """A worker reads the files again whenever it has dropped the adapter, and vLLM keeps the old blocks under the same keys."""
-        self._loras[name, path].suffix = None
-        logger.warning("the files of the LoRA adapter %s at %s have changed, so its requests do not use the disk tier until vLLM "
-                       "restarts: load new weights from a new path", name, path)

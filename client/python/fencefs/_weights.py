@@ -1,13 +1,17 @@
-"""Tells weights apart: by their commit on the hub, or by samples of their files."""
+"""Tells weights apart: by their commit on the hub, or by samples of their files.
+
+The samples of a safetensors file are its header and at least 512 bytes from the middle of every tensor. For 139,000 tensors, as Kimi K2
+has, that takes 1.0 to 1.5 s, or 2 to 3 s with a cold page cache (sparse files, an idle virtual machine with an AMD EPYC processor).
+"""
 
 import collections
 import contextlib
 import hashlib
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 _CONFIGS_0_3_0 = ("config.json", "hf_quant_config.json", "params.json")
 _CONFIGS = (*_CONFIGS_0_3_0, "adapter_config.json", "model.safetensors.index.json", "quantize_config.json", "quant_config.json",
@@ -78,16 +82,54 @@ def doubt(model: object, revision: str | None, load_format: object = None, confi
     return None
 
 
-def file_times(model: str) -> list[tuple[str, int, int, int]]:
+class FileTimes(NamedTuple):
+    written: tuple[str, int, int, int]
+    """The name, inode, size and modification time. A new owner, group or mode changes none of them."""
+    ctime_ns: int
+
+
+def file_times(model: str) -> list[FileTimes]:
     """Changes whenever a file that `identify` reads does. Empty for a model that is not local."""
     with contextlib.suppress(OSError):
         found = ((path.name, path.stat()) for path in _identifying_files(Path(model)))
-        return [(name, status.st_ino, status.st_size, status.st_ctime_ns) for name, status in found]
+        return [FileTimes((name, status.st_ino, status.st_size, status.st_mtime_ns), status.st_ctime_ns) for name, status in found]
     return []
 
 
-def changed_since(model: str, time_ns: int) -> Path | None:
-    """A file, link or directory of a local model that was written or put in its place after that time."""
+def writes(times: list[FileTimes]) -> list[object]:
+    return [each.written for each in times]
+
+
+class Snapshot:
+    """A model just before the engine loads it. Without one, a chmod cannot be told from `cp -p`: both set only a new ctime."""
+
+    def __init__(self, model: str, revision: str | None = None) -> None:
+        self.model = model
+        self._revision = revision
+        self._times = file_times(model)
+        self._weights = self._identify()
+
+    def has_same_files(self) -> bool:
+        times = file_times(self.model)
+        if times == self._times:
+            return True
+        return writes(times) == writes(self._times) and self._weights is not None and self._identify() == self._weights
+
+    def has_branch_moved(self) -> bool:
+        """Whether another process has fetched a new commit into the hub's cache."""
+        return not os.path.exists(self.model) and self._weights not in (None, self._identify())
+
+    def _identify(self) -> str | None:
+        with contextlib.suppress(OSError):
+            return identify(self.model, self._revision)
+        return None
+
+
+def changed_since(model: str, time_ns: int, snapshot: Snapshot | None = None) -> Path | None:
+    """A file, link or directory of a local model that was written or put in its place after that time.
+
+    Any new ctime counts, unless the files are still those of the `snapshot`.
+    """
     # A hub's commit has the same bytes whenever it is fetched.
     if not os.path.exists(model) or _is_snapshot(model):
         return None
@@ -96,12 +138,19 @@ def changed_since(model: str, time_ns: int) -> Path | None:
     # For weights in an object store, each start of an engine fetches the configuration into a directory.
     if root.is_dir() and not any(path.suffix in _SUFFIXES for path in files):
         return None
-    for path in (*files, *_links([root, *files])):
-        if path.lstat().st_ctime_ns > time_ns or path.is_file() and path.stat().st_ctime_ns > time_ns:
-            return path
+    paths = [*files, *_links([root, *files])]
+    if snapshot is not None and snapshot.has_same_files():
+        # The engine has read the configuration before the snapshot. A modification time alone may lie in the future.
+        return _first_with(paths, lambda status: min(status.st_mtime_ns, status.st_ctime_ns) > time_ns)
+    if changed := _first_with(paths, lambda status: status.st_ctime_ns > time_ns):
+        return changed
     # A rename of a directory sets only its ctime. A new entry, such as a lock file, sets its mtime too.
     status = root.stat()
     return root if status.st_ctime_ns > time_ns and status.st_ctime_ns != status.st_mtime_ns else None
+
+
+def _first_with(paths: list[Path], is_new: Callable[[os.stat_result], bool]) -> Path | None:
+    return next((path for path in paths if is_new(path.lstat()) or path.is_file() and is_new(path.stat())), None)
 
 
 def _links(paths: list[Path]) -> Iterator[Path]:
@@ -125,6 +174,8 @@ def _commit(model: str, revision: str | None, config: str) -> str | None:
     with contextlib.suppress(ImportError, ValueError):
         from huggingface_hub import try_to_load_from_cache
 
+        # vLLM pins the commit that it loads. Any other process may move the branch in the cache.
+        revision = getattr(revision, "resolved", revision)
         # The file is snapshots/COMMIT/config.json.
         if isinstance(path := try_to_load_from_cache(model, config, revision=revision), str):
             return f"commit {Path(path).parent.name}"

@@ -2,6 +2,10 @@
 
 `class_name` "FencefsAdapter" is the L2 adapter (`type` "plugin"). "FencefsConnector" is the smaller native plug-in
 (`type` "native_plugin"), which also works with releases that are too old for the adapter.
+
+The native plug-in gets no hints, sends no events, reports no health, and does not learn which prefixes the GPU serves.
+Each entry of `tenants` has its own threads and limits, and any other salt uses `path`. `DELETE /cache/objects` and LMCache's own quotas
+delete the values' files.
 """
 
 import itertools

@@ -38,8 +38,9 @@ class FencefsAdapter(NativeConnectorL2Adapter):
 
     def __init__(self, params: dict[str, Any], **_: Any) -> None:
         params = dict(params)
-        self._retentions = Retentions("lmcache", params.pop("max_retain_seconds", None))
+        self._retentions = Retentions("lmcache", params.pop("max_retain_seconds", None), params.pop("default_retain_seconds", None))
         self._connector = LayoutConnector(**params, events=True)
+        # They have no limit, since LMCache would take a withdrawn key for deleted.
         self._residencies = {cache: Residency[ObjectKey](cache) for cache in self._connector.caches}
         # Held from setting a layout until the names are made.
         self._naming = threading.Lock()

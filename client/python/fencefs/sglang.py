@@ -1,4 +1,8 @@
-"""A dynamic storage backend for SGLang's HiCache: `module_path` "fencefs.sglang", `class_name` "FencefsStorage"."""
+"""A dynamic storage backend for SGLang's HiCache: `module_path` "fencefs.sglang", `class_name` "FencefsStorage".
+
+SGLang refuses every dynamic backend together with decode context parallelism, KV sharding or its unified key scheme.
+It refuses a request whose `kv_hints` lack a member, and drops OpenAI's `prompt_cache_retention` before a backend could see it.
+"""
 
 import collections
 import itertools
@@ -8,8 +12,9 @@ from typing import Any
 from fencefs import _gain, _releases
 from fencefs._cache import Cache, logger
 from fencefs._namespace import Namespace
-from fencefs._residency import Residency
+from fencefs._residency import Residency, limit_of
 from fencefs._retention import Retentions, hint_in
+from fencefs._sglang_events import Events, owner
 from fencefs._sglang_names import Names, Shard
 from fencefs._sglang_pools import leading, page_span, pages, restorable
 from fencefs._sglang_release import (
@@ -28,6 +33,7 @@ from fencefs._sglang_release import (
     start_loras,
     stated_replication,
 )
+from fencefs._sglang_tree import Tree
 from fencefs._sglang_weights import watch
 from fencefs._updates import Follower, trusts_peers
 from fencefs._uses import Uses
@@ -37,6 +43,7 @@ _CACHE_OPTIONS = ("depth", "bytes_in_flight", "direct", "timeout")
 # How long one request is taken to go on putting the chunks of its prompt and then its answer.
 _REQUEST_SECONDS = 30.0
 _MAX_REQUESTS = 4096
+_MAX_REPEATED_PAGES = 1 << 17
 
 
 def _is_under_way(error: OSError) -> bool:
@@ -59,7 +66,10 @@ class FencefsStorage(HiCacheStorage):
         self._clears_logically = config.extra_config.get("logical_clear", False)
         if not isinstance(self._clears_logically, bool):
             raise TypeError(f"logical_clear must be true or false, not {self._clears_logically!r}")
-        self._retentions = Retentions("sglang", config.extra_config.get("max_retain_seconds"))
+        self._retentions = Retentions("sglang", config.extra_config.get("max_retain_seconds"),
+                                      config.extra_config.get("default_retain_seconds"))
+        self._owner = owner(config.extra_config)
+        self._max_announced = limit_of(config.extra_config.get("max_announced_blocks"))
         self.publishes_kv_events = bool(config.extra_config.get("enable_kv_events"))
         # SGLang elects one writer of replicated pages, but every CP rank has pages of its own, and every host drives of its own.
         self.requires_rank_local_backup = not shard.is_replica and not config.is_storage_writer
@@ -69,8 +79,10 @@ class FencefsStorage(HiCacheStorage):
         # SGLang announces a page once every writer has it. It ignores a number that is out of range, as that of a replica is.
         self.kv_event_shard, self.kv_event_shard_count = shard.writer, shard.writers
         self.registered_pools: dict[str, Any] = {}
-        # A tag is the BlockStored of a page, and for its loss the block's hash.
-        self._residency: Residency[Any] | None = None
+        self._events: Events | None = None
+        self._tree: Tree | None = None
+        # The pages that SGLang was asked to put again. The disk has most of them.
+        self._repeated: dict[str, None] = {}
         self._cache: Cache | None = None
         self._follower: Follower | None = None
         # By the last key of a recent put: when the prefix of its request was reported.
@@ -97,8 +109,9 @@ class FencefsStorage(HiCacheStorage):
         self._names = Names(self._config, self._shard, mem_pool_host, server, start_loras(server), weights)
         for name, pool in self.registered_pools.items():
             self._names.add_pool(name, pool)
-        self._residency = None
+        self._events = None
         self._follower = Follower(self._names.naming, updates, self._open)
+        self._watch_tree()
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         self.registered_pools[host_pool_name] = host_pool
@@ -106,7 +119,7 @@ class FencefsStorage(HiCacheStorage):
             self._names.add_pool(host_pool_name, host_pool)
 
     def consumes_kv_hints(self) -> bool:
-        return self._retentions.is_on
+        return self._retentions.takes_hints
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         prefix = getattr(extra_info, "prefix_keys", None) or []
@@ -114,14 +127,9 @@ class FencefsStorage(HiCacheStorage):
         found = leading(self._contains(keys))
         hint = hint_in(None, (getattr(extra_info, "extra_info", None) or {}).get("kv_hints"))
         if (seconds := self._retentions.seconds_of(hint)) and keys and self._is_usable():
-            # A put has no hint, but the request's lookup names the pages that it will put.
-            self._retentions.ask(self.cache, self._names.of_pages([*prefix, *keys]), seconds)
-            if len(self._hinted) >= _MAX_REQUESTS:
-                self._hinted.clear()
-            page = keys[min(found, len(keys) - 1)]
-            self._hinted[page] = max(self._hinted.get(page, 0), time.monotonic() + seconds)
-        if self._residency is not None:
-            self._residency.doubt(keys[found : found + 1])
+            self._retain_at_lookup(prefix, keys, found, seconds)
+        if self._events is not None:
+            self._events.residency.doubt(keys[found : found + 1])
         # The request's puts will follow the last page that it has.
         for key in (keys[:found] or prefix)[-1:]:
             self._continue_at(key, time.monotonic())
@@ -195,24 +203,16 @@ class FencefsStorage(HiCacheStorage):
         return metrics
 
     def pending_kv_events(self) -> int:
-        return 0 if self._residency is None else self._residency.pending()
+        return 0 if self._events is None else self._events.pending()
 
     def take_kv_events(self) -> list[Any]:
-        if self._residency is None:
-            return []
-        # Imported here because the module needs zmq and more, which a backend without events does not.
-        import msgspec
-        from sglang.srt.disaggregation.kv_events import BlockRemoved
-
-        labels = {"medium": "DISK", "ownership": self._config.extra_config.get("backend_name", "fencefs")}
-        return [
-            msgspec.structs.replace(tag, **labels) if is_present else BlockRemoved([tag], **labels)
-            for is_present, tag in self._residency.take()
-        ]
+        return [] if self._events is None else self._events.take()
 
     def close(self) -> None:
-        if self._residency is not None:
-            self._residency.close()
+        if self._tree is not None:
+            self._tree.close()
+        if self._events is not None:
+            self._events.residency.close()
         if self._follower is not None:
             self._follower.close()
 
@@ -223,11 +223,51 @@ class FencefsStorage(HiCacheStorage):
         announces = self.publishes_kv_events and not self._shard.is_replica
         cache = Cache(extra["path"], namespace=namespace.name, description=namespace.description, events=announces, **options)
         self._cache, self._uses = cache, Uses(cache)
-        if self._residency is not None:
-            self._residency.move_to(cache)
+        if self._events is not None:
+            self._events.residency.move_to(cache)
         elif announces:
-            self._residency = Residency(cache, lambda event: event.block_hashes[0])
+            self._events = Events(Residency(cache, lambda event: event.block_hashes[0], self._max_announced), self._owner)
         return cache
+
+    def _watch_tree(self) -> None:
+        if self._events is None and not self._retentions.is_on:
+            return
+        self._tree = Tree.of_caller()
+        if self._tree is None:
+            logger.warning("SGLang's radix tree was not found, so only requests that look pages up are retained, and no page is "
+                           "announced again after a reset")
+            return
+        self._tree.after_request(self._end_request)
+        if self._events is not None:
+            self._tree.after_reset(self._events.residency.note_reset)
+
+    def _end_request(self, request: Any) -> None:
+        assert self._tree is not None
+        seconds = self._retentions.seconds_of(hint_in(None, request.kv_hints))
+        keys = self._tree.pages_of(request) if seconds or self._events is not None else []
+        if self._events is not None:
+            self._events.residency.use(keys)
+        if not seconds:
+            return
+        if self._is_usable():
+            self._retentions.ask(self.cache, self._names.of_pages(keys), seconds)
+            self.cache.completions()
+        if len(self._repeated) >= _MAX_REPEATED_PAGES:
+            self._repeated.clear()
+        # All ranks must start the same puts, so this cannot depend on what one rank's drives have.
+        self._tree.put_again(request, lambda pages: self._repeated.update(dict.fromkeys(pages)))
+
+    def _retain_at_lookup(self, prefix: list[str], keys: list[str], found: int, seconds: float) -> None:
+        """A put has no hint, but the request's lookup names the pages that it will put."""
+        names = self._names.of_pages([*prefix, *keys])
+        if self._tree is not None:
+            self._retentions.begin(self.cache, names, seconds)
+            return
+        self._retentions.ask(self.cache, names, seconds)
+        if len(self._hinted) >= _MAX_REQUESTS:
+            self._hinted.clear()
+        page = keys[min(found, len(keys) - 1)]
+        self._hinted[page] = max(self._hinted.get(page, 0), time.monotonic() + seconds)
 
     def _is_usable(self) -> bool:
         """Moves to the namespace of new weights. False while that cannot be opened."""
@@ -238,7 +278,7 @@ class FencefsStorage(HiCacheStorage):
 
     def _report_prefix(self, prefix: list[str]) -> None:
         if self._is_usable():
-            self._uses.report(self._names.of_pages(prefix))
+            self._uses.report(self._retentions.to_touch(self._names.of_pages(prefix)))
         # Only the touches and the retentions are submitted jobs.
         self.cache.completions()
 
@@ -289,15 +329,19 @@ class FencefsStorage(HiCacheStorage):
         if not is_load and pool_name == PoolName.KV:
             self._report_prefix_of_put(getattr(extra_info, "prefix_keys", None), keys[-1])
             self._retain_prefix_of_put(getattr(extra_info, "prefix_keys", None) or [], keys)
-        values = pages(pool, indices, len(keys))
-        if values is None:
-            moved = self._copy(pool, names, [int(index) for index in indices[:: page_span(pool)]], is_load)
-        else:
+        # A lookup costs the daemon a fiftieth of a put that finds its key.
+        if not is_load and keys[-1] in self._repeated and all(self._contains(names)):
+            moved = [True] * len(keys)
+            self._uses.report(self._retentions.to_touch(names))
+        elif (values := pages(pool, indices, len(keys))) is not None:
             moved = self._transfer(names, values, is_load)
-        if self._residency is not None and pool_name == PoolName.KV:
+        else:
+            moved = self._copy(pool, names, [int(index) for index in indices[:: page_span(pool)]], is_load)
+        if self._events is not None and pool_name == PoolName.KV:
+            residency = self._events.residency
             events = (getattr(extra_info, "extra_info", None) or {}).get("kv_event_metadata") or {}
-            self._residency.add((key, events[key]) for key, is_moved in zip(keys, moved, strict=True) if is_moved and key in events)
-            self._residency.doubt(key for key, is_moved in zip(keys, moved, strict=True) if not is_moved)
+            residency.add((key, events[key]) for key, is_moved in zip(keys, moved, strict=True) if is_moved and key in events)
+            residency.doubt(key for key, is_moved in zip(keys, moved, strict=True) if not is_moved)
         return moved
 
     def _copy(self, pool: Any, names: list[str], starts: list[int], is_load: bool) -> list[bool]:

@@ -1,4 +1,8 @@
-"""A secondary tier for vLLM's OffloadingConnector: `{"type": "FencefsTier", "module_path": "fencefs.vllm", "path": ...}`."""
+"""A secondary tier for vLLM's OffloadingConnector: `{"type": "FencefsTier", "module_path": "fencefs.vllm", "path": ...}`.
+
+A load on a stalled drive fails after `timeout`, and vLLM then computes those tokens. A put of a stored value adds no bytes to the metrics.
+Through vLLM's Python interface, a retention's hint may also be an action in `kv_hints`, as for SGLang. The HTTP server drops those.
+"""
 
 import dataclasses
 import itertools
@@ -11,10 +15,11 @@ from fencefs import _gain, _namespace, _releases, _vllm_names
 from fencefs._cache import Cache, Directories, logger
 from fencefs._job import Completion, Job
 from fencefs._namespace import Namespace
-from fencefs._residency import Residency
+from fencefs._residency import Residency, limit_of
 from fencefs._retention import Retentions, hint_in
 from fencefs._updates import Follower, trusts_peers
 from fencefs._uses import Uses
+from fencefs._vllm_events import Events
 from fencefs._vllm_release import (
     AsyncLookupManager,
     FileMapper,
@@ -31,10 +36,10 @@ from fencefs._vllm_release import (
     TransferJob,
     access_mode_argument,
     check_fit,
-    event_origin,
     keys_before,
     materialize,
     primary_memory,
+    wants_all_blocks,
 )
 from fencefs._vllm_weights import EngineWeights
 
@@ -64,7 +69,10 @@ class _Transfer:
     io: Job
     keys: list[bytes]
     names: list[str]
+    chunks: list[int]
     is_load: bool
+    is_lookup: bool = False
+    """Of a store: `io` only finds out which of the keys need a put."""
     started: float = dataclasses.field(default_factory=time.monotonic)
     release: threading.Event | None = None
     """Of a load that was reported as failed while it still ran: vLLM reuses its chunks once this is set."""
@@ -74,6 +82,8 @@ class FencefsTier(SecondaryTierManager):
     """Moves chunks between the primary tier's memory and a fencefs tenant. `options` are those of `fencefs.Cache`."""
 
     medium = Medium.STORAGE
+    # Only jobs touch the primary tier's memory, so vLLM may begin to serve before it has pinned all of it.
+    allows_deferred_primary = True
 
     def __init__(
         self,
@@ -91,11 +101,14 @@ class FencefsTier(SecondaryTierManager):
         parent_ctx: Any = None,
         peers_have_same_weights: bool = False,
         max_retain_seconds: float | None = None,
+        default_retain_seconds: float | None = None,
+        max_announced_blocks: int | None = None,
         **options: Any,
     ) -> None:
         if path is None:
             raise TypeError('the fencefs tier needs "path": a tenant\'s directory, or a list of them')
-        self._retentions = Retentions("vllm", max_retain_seconds)
+        self._retentions = Retentions("vllm", max_retain_seconds, default_retain_seconds)
+        limit = limit_of(max_announced_blocks)
         primary, mode = primary_kv_view if parent_ctx is None else parent_ctx, access_mode_argument(access_mode)
         super().__init__(offloading_spec, primary, tier_type, backpressure_detector, **mode)
         self.locality = None if locality is None else Locality(locality)
@@ -112,21 +125,24 @@ class FencefsTier(SecondaryTierManager):
         self._can_write = not mode or self.access_mode.can_write
         # The running requests whose prefix has been reported.
         self._reported: set[str] = set()
-        # A tag is a key's name.
-        self._residency: Residency[str] | None = None
-        # The request of each stored event that has not been taken, in order.
-        self._put_requests: list[ReqContext] = []
+        # The running requests that are retained, with their seconds.
+        self._retained: dict[str, float] = {}
+        self._events: Events | None = None
         # By the cache's id, oldest first.
         self._transfers: dict[int, _Transfer] = {}
         self._finished: list[JobResult] = []
         self._next_stats = 0.0
         self._follower = Follower(naming, weights.updates, self._open)
+        if self._cache_options["events"]:
+            self._events = Events(Residency(self.cache, limit=limit), offloading_spec, self.locality)
         self._timeout = float(timeout)
         self._memory = primary_memory(primary).cast("B")
         _gain.check_vllm(offloading_spec, len(self._memory) // self.block_size_bytes, weights.config)
         self._lookups = _Lookups(lambda names: self.cache.contains(names), tier_type)
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
+        if self._weights.is_sampling(req_context.req_id):
+            return LookupResult.RETRY
         if (suffix := self._suffix(req_context)) is None:
             return LookupResult.MISS
         found = self._lookups.lookup(key.hex() + suffix, req_context)
@@ -155,25 +171,11 @@ class FencefsTier(SecondaryTierManager):
         return finished
 
     def take_events(self) -> list[OffloadingEvent]:
-        if self._residency is None:
-            return []
-        contexts, self._put_requests = iter(self._put_requests), []
-        runs: list[tuple[ReqContext | None, list[bytes]]] = []
-        for is_present, name in self._residency.take():
-            request = next(contexts) if is_present else None
-            if not runs or runs[-1][0] is not request:
-                runs.append((request, []))
-            runs[-1][1].append(bytes.fromhex(name.partition(".")[0]))
-        # Without removal_expected, vLLM forgets which blocks a chunk has when it leaves the primary tier.
-        return [
-            OffloadingEvent(keys, self.medium, request is None, self.locality, removal_expected=request is not None,
-                            **event_origin(request, keys))
-            for request, keys in runs
-        ]
+        return [] if self._events is None else self._events.take()
 
     def has_pending_work(self) -> bool:
         """Keeps a running engine stepping until the events are out. An idle one does not ask before its next request."""
-        return self._residency is not None and self._residency.pending() > 0
+        return self._events is not None and self._events.residency.pending() > 0
 
     def drain_jobs(self) -> None:
         """vLLM calls this when it empties its memory tiers."""
@@ -185,13 +187,26 @@ class FencefsTier(SecondaryTierManager):
 
     def on_new_request(self, req_context: ReqContext) -> Any:
         self._weights.begin(req_context.req_id)
-        self._retain(req_context)
-        return RequestPreferences()
+        hint = hint_in(getattr(req_context, "kv_transfer_params", None), getattr(req_context, "kv_hints", None))
+        seconds = self._retentions.seconds_of(hint)
+        if not (seconds and self._can_write):
+            return RequestPreferences()
+        self._retained[req_context.req_id] = seconds
+        # A request may arrive while the engine sleeps, and must not move it to the namespace of discarded weights.
+        if self._follower.is_current() and (suffix := self._known_suffix(req_context)) is not None:
+            self._retentions.begin(self.cache, _names(keys_before(req_context, None), suffix), seconds)
+        # The start of the prompt may be only in vLLM's memory, and the rest is useless without it.
+        return wants_all_blocks()
 
     def on_request_finished(self, req_context: ReqContext) -> None:
-        if (suffix := self._suffix(req_context)) is not None:
+        seconds = self._retained.pop(req_context.req_id, 0)
+        if (suffix := self._known_suffix(req_context)) is not None:
             self._report_prefix(req_context, suffix, req_context.num_prompt_tokens + 1 if req_context.num_prompt_tokens else None)
-        self._retain(req_context)
+            names = _names(keys_before(req_context, None), suffix) if seconds or self._events is not None else []
+            if seconds:
+                self._retentions.ask(self.cache, names, seconds)
+            if self._events is not None:
+                self._events.residency.use(names)
         self._weights.end(req_context.req_id)
         self._reported.discard(req_context.req_id)
         self._lookups.cleanup(req_context.req_id)
@@ -211,8 +226,9 @@ class FencefsTier(SecondaryTierManager):
 
     def shutdown(self) -> None:
         self._lookups.shutdown()
-        if self._residency is not None:
-            self._residency.close()
+        if self._events is not None:
+            self._events.residency.close()
+        self._weights.close()
         self._follower.close()
         # vLLM cannot unmap its pool while a view of it exists.
         self._memory.release()
@@ -221,26 +237,54 @@ class FencefsTier(SecondaryTierManager):
         cache = Cache(self._path, namespace=namespace.name, description=namespace.description, **self._cache_options)
         self._wait_for_transfers()
         self.cache, self._uses = cache, Uses(cache)
-        if self._residency is not None:
-            self._residency.move_to(cache)
-        elif self._cache_options["events"]:
-            self._residency = Residency(cache)
+        if self._events is not None:
+            self._events.residency.move_to(cache)
         return cache
 
     def _suffix(self, request: ReqContext) -> str | None:
         """What follows the request's keys in their names. None if it must not use the disk."""
         return self._weights.suffix(request.req_id) if self._follower.catch_up() else None
 
+    def _known_suffix(self, request: ReqContext) -> str | None:
+        """Like `_suffix`, but None instead of a wait for the samples of a LoRA adapter."""
+        return None if self._weights.is_sampling(request.req_id) else self._suffix(request)
+
     def _submit(self, job: TransferJob, is_load: bool) -> None:
-        keys, size, request = list(job.keys), self.block_size_bytes, job.req_context
+        keys = list(job.keys)
+        request = job.req_context
         # A load has no keys if the primary tier has got them all in the meantime.
         if (suffix := self._suffix(request)) is None or not keys:
             self._skip(job, success=not (is_load and keys))
             return
         self._report_prefix(request, suffix, min(request.get_offload_key_position(key) or 0 for key in keys))
-        names, chunks = _names(keys, suffix), [self._memory[chunk * size : (chunk + 1) * size] for chunk in map(int, job.chunk_ids)]
-        io = (self.cache.submit_get if is_load else self.cache.submit_put)(names, chunks)
-        self._transfers[io] = _Transfer(job, io, keys, names, is_load)
+        names = _names(keys, suffix)
+        chunks = list(map(int, job.chunk_ids))
+        # The disk has most blocks of a retained request, and a lookup costs the daemon a fiftieth of a put that finds its key.
+        is_lookup = not is_load and request.req_id in self._retained
+        if is_lookup:
+            io = self.cache.submit_contains(names)
+        else:
+            io = (self.cache.submit_get if is_load else self.cache.submit_put)(names, self._buffers(chunks))
+        self._transfers[io] = _Transfer(job, io, keys, names, chunks, is_load, is_lookup)
+
+    def _buffers(self, chunks: list[int]) -> list[memoryview]:
+        size = self.block_size_bytes
+        return [self._memory[chunk * size : (chunk + 1) * size] for chunk in chunks]
+
+    def _put_missing(self, lookup: _Transfer, found: list[bool]) -> None:
+        present = list(itertools.compress(lookup.names, found))
+        self._uses.report(self._retentions.to_touch(present))
+        if self._events is not None:
+            self._events.announce(present, lookup.job.req_context)
+        missing = [place for place, is_found in enumerate(found) if not is_found]
+        if not missing:
+            self._skip(lookup.job, success=True)
+            return
+        keys = [lookup.keys[place] for place in missing]
+        names = [lookup.names[place] for place in missing]
+        chunks = [lookup.chunks[place] for place in missing]
+        io = self.cache.submit_put(names, self._buffers(chunks))
+        self._transfers[io] = _Transfer(lookup.job, io, keys, names, chunks, is_load=False)
 
     def _skip(self, job: TransferJob, success: bool) -> None:
         self._finished.append(JobResult(job_id=job.job_id, success=success, transfer_bytes=0))
@@ -249,24 +293,21 @@ class FencefsTier(SecondaryTierManager):
         """Once a request: the chunks that end before token `end`, where its first transfer begins, came from vLLM's memory."""
         if self._can_write and request.req_id not in self._reported:
             self._reported.add(request.req_id)
-            self._uses.report(_names(keys_before(request, end), suffix))
-
-    def _retain(self, request: ReqContext) -> None:
-        """Called at a request's start, so that its blocks outlast it, and at its end, from which the time counts."""
-        hint = hint_in(getattr(request, "kv_transfer_params", None), getattr(request, "kv_hints", None))
-        if (seconds := self._retentions.seconds_of(hint)) and self._can_write and (suffix := self._suffix(request)) is not None:
-            self._retentions.ask(self.cache, _names(keys_before(request, None), suffix), seconds)
+            self._uses.report(self._retentions.to_touch(_names(keys_before(request, end), suffix)))
 
     def _wait_for_transfers(self) -> None:
         # Not `cache.drain()`, which would also wait for touches and for the lookups of the residency thread.
-        self._collect([transfer.io.wait() for transfer in self._transfers.values()])
+        while self._transfers:
+            self._collect([transfer.io.wait() for transfer in self._transfers.values()])
 
     def _collect(self, completions: list[Completion]) -> None:
         for done in completions:
             # Touches and retentions are not among the transfers.
             if (transfer := self._transfers.pop(done.id, None)) is None:
                 continue
-            if transfer.release is None:
+            if transfer.is_lookup:
+                self._put_missing(transfer, done.results)
+            elif transfer.release is None:
                 self._finished.append(self._finish(transfer, done))
             else:
                 transfer.release.set()
@@ -284,19 +325,18 @@ class FencefsTier(SecondaryTierManager):
 
     def _finish(self, transfer: _Transfer, done: Completion) -> JobResult:
         moved = list(itertools.compress(transfer.keys, done.results))
+        names = list(itertools.compress(transfer.names, done.results))
+        if self._events is not None:
+            self._events.announce(names, transfer.job.req_context)
         if transfer.is_load:
             missed = [name for name, is_loaded in zip(transfer.names, done.results, strict=True) if not is_loaded]
             # Otherwise the scheduler would try the same load for ever.
             self._lookups.mark_miss(missed)
-            if self._residency is not None:
-                self._residency.doubt(missed)
+            if self._events is not None:
+                self._events.residency.doubt(missed)
         else:
-            names = list(itertools.compress(transfer.names, done.results))
             self._lookups.mark_present(names)
             self._retentions.stored(self.cache, names)
-            if self._residency is not None:
-                self._residency.add((name, name) for name in names)
-                self._put_requests += [transfer.job.req_context] * len(moved)
         success = all(done.results)
         return JobResult(
             job_id=transfer.job.job_id,
