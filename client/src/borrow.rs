@@ -2,6 +2,37 @@
 //!
 //! The request is an ioctl on the keys' directory. The descriptors come through a *channel*, a socket that the daemon hands out on
 //! request. Neither the channel nor a descriptor keeps the mount busy.
+//!
+//! The daemon checks and counts a lent value as it does an open(2). Neither a descriptor nor the socket keeps
+//! the mount busy. The library uses paths instead with an old daemon, during a reload, and where the daemon
+//! does not lend:
+//!
+//! - without an idmapped mount that leases follow, which needs root and a kernel fix of March 2023 (on tmpfs,
+//!   Linux 6.3);
+//! - on a read-only mount, where the socket cannot be created;
+//! - to a process outside its PID namespace, or with `CAP_DAC_READ_SEARCH` or `CAP_LEASE` but not
+//!   `CAP_SYS_ADMIN`. It checks only the process that asks, which can pass the descriptor on;
+//! - a value that "others" may not read, since a record has no owner in the idmapped mount;
+//! - a value that is being written, a symbolic link, an attached value, or one whose checksum is unverified
+//!   since a crash;
+//! - a value of the one user that the idmapping must have. That ID is drawn at each boot from the billion
+//!   that begin at 2,147,483,648, and chown(2) to it fails with EINVAL.
+//!
+//! Even root in a container cannot change, link or lease a lent record. These limits remain:
+//!
+//! - A descriptor sees edits in place, and zeros if the daemon truncates a record that outgrew its quota. So
+//!   every borrower must check the length and times after a read, and then try the path.
+//! - A deleted value counts for its tenant until its descriptor is closed, also after a reload or a crash.
+//!   After a removal, that may begin only once no removal has files left. It is not counted if it was
+//!   quarantined, was deleted in the last seconds before a crash, or if the daemon ended while a removal was
+//!   deleting files.
+//! - Before the daemon ends, it makes one system call for each removed record that may still be held.
+//! - A holder's fsync(2) takes the kernel's only report of a write error, so the library never syncs a lent
+//!   descriptor.
+//! - A reader that delays its own page faults holds the record's lock, and so delays its eviction.
+//! - After each reload, a tenant can leave 512 descriptors and 256 sockets unread. They count against the
+//!   limit on open files of any root process that sends descriptors without `CAP_SYS_ADMIN` or
+//!   `CAP_SYS_RESOURCE`.
 
 use std::fs::File;
 use std::io::{ErrorKind, IoSliceMut, Result};

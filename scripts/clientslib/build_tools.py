@@ -1,4 +1,8 @@
-"""Package managers and compile caches: they rename directories into place, hold lock files open and pass temporary files on."""
+"""Package managers and compile caches: they rename directories into place, hold lock files open and pass temporary files on.
+
+uv does not notice an evicted file of an unpacked package, and installs the broken package until `uv cache clean`. cargo's incremental
+builds warn that they copy files. A `node_modules` directory works on a mount.
+"""
 
 import multiprocessing
 import os

@@ -1,4 +1,12 @@
-"""Mooncake's three disk backends, each in a tenant that fencefs never evicts, set up as docs/clients.md says."""
+"""Mooncake's three disk backends, each in a tenant that fencefs never evicts, set up as docs/clients.md says.
+
+If one file that the master lists is missing, a batch get can return nothing. Mooncake also ignores errors of close(2), and with
+`--evict never` a full tenant fails write(2) instead.
+
+MOONCAKE_OFFLOAD_STORAGE_BACKEND_DESCRIPTOR selects the backend. `bucket_storage_backend` (the default) and `file_per_key_storage_backend`
+read the quota from statfs(2), use at most 90 % of it, and outlast a restart of the daemon. With less than 256 MiB free, the first evicts
+early and the second stops offloading. The offset allocator keeps its pool open, and replaces `kv_cache.meta` by a rename.
+"""
 
 import os
 from collections.abc import Mapping

@@ -1,4 +1,11 @@
-"""Ordinary programs that keep files in a mount: each function is one check, and its first line what is checked."""
+"""Ordinary programs that keep files in a mount: each function is one check, and its first line what is checked.
+
+- `git mv` and worktrees work. A local clone and a checkpoint of RocksDB copy their files, and need room for that.
+- Inode numbers change when the mount restarts, so `tar --listed-incremental` then archives unchanged files again.
+- Every journal mode of SQLite works. With `synchronous=OFF` the journal is never synced, and so never published.
+- Borg warns that it cannot securely erase its old configuration file.
+- Python's `mailbox.Maildir` falls back from link(2) only on EPERM, and a link between directories gives EXDEV.
+"""
 
 import filecmp
 import os

@@ -1,6 +1,22 @@
 """The storage tiers of inference engines, each built by its engine's own factory from the configuration in docs/clients.md.
 
 Each engine has a module of its own, because importing it loads that engine. They run in the virtual environment of scripts/clients.
+
+What the engines' own backends do on a mount:
+
+- A killed engine leaves no partial files, only complete temporary ones, which are evicted. In a plain directory, SGLang's `nixl` leaves
+  incomplete files and takes them for hits.
+- vLLM keeps `cpu_bytes_to_use` in a file in /dev/shm, and on a busy machine can leave that behind when it stops.
+- The file of vLLM's SimpleCPUOffloadConnector is in no listing, and counts among the tenant's open files. Beyond the quota it works until
+  the store is short of room. Its calls then fail, but never return wrong bytes.
+- With its metadata cache, SGLang takes an evicted page for present for some seconds, fails to read it, and computes it.
+- SGLang's backends store the pages of MLA only on the first host.
+- After a failed close, `fast_file` closes again, logs EBADF and goes on.
+- `nixl` has two files for a page, and so two hits or misses. Its cleaner starts at 80 % full, which a busy mount always is.
+- If two LMCache servers write one key at once, one may fail, and the value is whole. `/cache/clear` skips chunks that are being stored.
+- `kv_connector_module_path` selects LMCache's copy of the connector. That of vLLM 0.36 needs LMCache 0.5.8.
+- LMCache's deprecated in-process mode works with `remote_url: "fs://localhost:0/DIRECTORY"` or `local_disk`. The latter needs a
+  `max_local_disk_size` above the quota, since it fails when it deletes a file that was evicted.
 """
 
 from collections.abc import Callable, Sequence
