@@ -11,9 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from engineslib import changes, images, manual, models, tenant
+from engineslib.chat_checks import chat
 from engineslib.outage import outage
 from engineslib.process import free_port, until
 from engineslib.router import Router
+from engineslib.router_checks import indexer, routing
 from engineslib.servers import Answer, Lmcache, Paused, Vllm
 from engineslib.session import BLOCK_TOKENS, TAIL_TOKENS, Session, assert_whole
 from engineslib.setups import ADAPTERS_PAGE, CLIENTS_PAGE
@@ -439,6 +441,6 @@ def no_drive(session: Session) -> str:
 # In this order: those that share one running server come first.
 CHECKS: dict[str, Callable[[Session], str]] = {
     check.__name__.replace("_", "-"): check
-    for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, retain, weights, names, lora, dtype,
-                  layout, pixels, read_once, hosts, drive, no_drive, outage)
+    for check in (damage, evict, remove, kill, freeze, events, indexer, routing, share, system_prompt, restart, retain, chat, weights,
+                  names, lora, dtype, layout, pixels, read_once, hosts, drive, no_drive, outage)
 }

@@ -6,6 +6,7 @@ import sys
 from clientslib.install import Environment, program, run
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+DYNAMO = {"ai-dynamo": "1.6.1", "ai-dynamo-runtime": "1.6.1"}
 REQUIREMENTS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "requirements.txt")
 DOWNLOAD = """
 import sys, huggingface_hub

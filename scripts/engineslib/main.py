@@ -103,6 +103,8 @@ def run(args: argparse.Namespace, scratch: str) -> bool:
     if args.demo:
         return run_isolated(environment, plan("vllm", {}, install.real_model(environment)), {})
     install.check_tools()
+    if any(check in ("indexer", "routing") for checks in args.chosen.values() for check in checks):
+        environment.need(install.DYNAMO, "--no-deps")
     has_adapter = any(SETUPS[name].is_adapter for name in args.chosen)
     variables = environment.client(args.client, os.path.join(scratch, "client")) if has_adapter else {}
     by_engine: dict[str, dict[str, list[str]]] = {}

@@ -47,6 +47,12 @@ def retention_hint(page: str, engine: str) -> dict[str, Any]:
     return dict(json.loads(f"{{{cell.strip('`')}}}"))
 
 
+def router_settings(page: str, engine: str) -> dict[str, dict[str, Any]]:
+    """What a router needs in the engine's JSON objects, by a member that each object has."""
+    (row,) = [row for row in table(page, "Routers and metrics") if row["Engine"] == engine]
+    return {member: json.loads(f"{{{row[f'Beside `{member}`'].strip('`')}}}") for member in ("path", "cpu_bytes_to_use")}
+
+
 def tenants(command: str) -> list[str]:
     return re.findall(rf"{MOUNTPOINT}/([\w-]+)", command)
 

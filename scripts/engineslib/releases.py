@@ -4,8 +4,9 @@
     scripts/adapters vllm==0.34.0 sglang==0.5.23   these releases instead
 
 Each adapter is imported as into an untested release, which checks all that it uses of the engine. Each field of vLLM's and SGLang's
-configuration must be declared: as part of the name, or as harmless. Then client/tests/test_engines.py calls each adapter through the
-engine's own factory, on a mount. Needs root, and the environment of scripts/engines. Exits with 1 if anything fails.
+configuration must be declared: as part of the name, or as harmless. Where a model's own code reads a harmless one,
+scripts/engineslib/model_reads.toml must know of it. Then client/tests/test_engines.py calls each adapter through the engine's own
+factory, on a mount. Needs root, and the environment of scripts/engines. Exits with 1 if anything fails.
 """
 
 import argparse
@@ -27,10 +28,11 @@ from engineslib.process import VARIABLES
 IMPORTS = {"vllm": "engineslib.standins.vllm_cpu, fencefs.vllm", "sglang": "engineslib.standins.sglang_cpu, fencefs.sglang",
            "lmcache": "fencefs.lmcache_events"}
 CONFIGURATIONS = {"vllm": "vllm.config:VllmConfig", "sglang": "sglang.srt.server_args:ServerArgs"}
-# The exit status of FIT for fields that no list has.
+# The exit status of FIT for fields or reads that no list has.
 UNDECLARED = 3
 FIT = """
-import os, pkgutil
+import os, pathlib, pkgutil, sys
+from engineslib import model_reads
 from fencefs import _options, _releases
 is_untested = _releases.is_untested("{engine}")
 _releases.is_untested, _releases.warn_if_untested = lambda _: True, lambda _: None
@@ -39,6 +41,9 @@ if "{configuration}":
     from fencefs._{engine}_options import SECTIONS
     if fields := _options.undeclared(pkgutil.resolve_name("{configuration}"), SECTIONS):
         print("declare in client/python/fencefs/_{engine}_options.py whether these can change a block:", *fields, flush=True)
+        os._exit({undeclared})
+    if reads := model_reads.unknown("{engine}", pathlib.Path(sys.modules["{engine}"].__path__[0]), SECTIONS):
+        print("see whether these models make a block depend on the option, and add them to", model_reads.KNOWN, *reads, flush=True)
         os._exit({undeclared})
 print("fits" + is_untested * "; if the tests pass, add it to TESTED in client/python/fencefs/_releases.py", flush=True)
 os._exit(0)

@@ -4,7 +4,7 @@ from engineslib.servers import Server
 
 
 class Router:
-    """Follows an engine's stream of KV events."""
+    """Follows an engine's stream of KV events. Like llm-d, it forgets all at a reset, and ignores the removal of an unknown block."""
 
     def __init__(self, server: Server) -> None:
         import zmq
@@ -24,9 +24,13 @@ class Router:
 
         while self.socket.poll(0):
             for event in msgspec.msgpack.decode(self.socket.recv_multipart()[-1])[1]:
-                if event.get("medium") == self.medium:
-                    apply = self.blocks.update if event["type"] == "BlockStored" else self.blocks.difference_update
-                    apply(event["block_hashes"])
+                if event["type"] == "AllBlocksCleared":
+                    self.blocks.clear()
+                elif event.get("medium") == self.medium and event["type"] == "BlockRemoved":
+                    self.blocks.difference_update(event["block_hashes"])
+                elif event.get("medium") == self.medium:
+                    assert self.blocks.isdisjoint(event["block_hashes"]), "a block was announced twice, so llm-d would keep it"
+                    self.blocks.update(event["block_hashes"])
         return len(self.blocks)
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Mapping
 
+from engineslib import manual
 from engineslib.servers import Lmcache, Server, Sglang, Vllm
 
 CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/adapters.md"
@@ -33,12 +34,12 @@ class Setup:
         return self.page == ADAPTERS_PAGE
 
 
-EVENTS = {"path": {"enable_kv_events": True}}
 NATIVE_PLUGIN = {"class_name": {"type": "native_plugin", "module_path": "fencefs.lmcache", "class_name": "FencefsConnector"}}
 README = Setup(Vllm, "README.md", "vllm serve", ())
 SETUPS = {
     "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', (*BACKEND_CHECKS, "outage")),
-    "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", ADAPTER_CHECKS, json=EVENTS),
+    "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", (*ADAPTER_CHECKS, "indexer", "routing", "chat"),
+                          json=manual.router_settings(ADAPTERS_PAGE, Vllm.COLUMN)),
     "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
     "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS),
     "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ADAPTER_CHECKS),
@@ -46,7 +47,8 @@ SETUPS = {
     "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", BACKEND_CHECKS, "setfattr"),
     "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS),
     "sglang-nixl": Setup(Sglang, CLIENTS_PAGE, "backend nixl", BACKEND_CHECKS, "setfattr"),
-    "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", ADAPTER_CHECKS, json=EVENTS),
+    "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", (*ADAPTER_CHECKS, "indexer", "chat"),
+                            json=manual.router_settings(ADAPTERS_PAGE, Sglang.COLUMN)),
 }
 for _name in ("vllm-fs", "vllm-fencefs", "sglang-fast-file", "sglang-fencefs"):
     SETUPS[f"{_name}-tp2"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, ranks=2)
@@ -55,6 +57,8 @@ for _name in ("vllm-fs", "vllm-fencefs", "sglang-fast-file", "sglang-fencefs"):
 for _name in ("vllm-fencefs", "sglang-fencefs"):
     SETUPS[f"{_name}-mla-tp2"] = dataclasses.replace(SETUPS[_name], checks=("restart", "read-once"), model="mla", ranks=2)
     SETUPS[f"{_name}-images"] = dataclasses.replace(SETUPS[_name], checks=("damage", "restart", "pixels"), model="vision")
+for _name in ("sglang-fencefs-tp2", "sglang-fencefs-hybrid", "vllm-fencefs-hybrid"):
+    SETUPS[_name] = dataclasses.replace(SETUPS[_name], checks=(*LAYOUT_CHECKS, "chat"))
 SETUPS["sglang-fencefs-mla-hosts"] = dataclasses.replace(SETUPS["sglang-fencefs-mla-tp2"], checks=("hosts",))
 for _name in ("vllm-fs", "vllm-fencefs"):
     SETUPS[f"{_name}-qwen3-next"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="recurrent")
