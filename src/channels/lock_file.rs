@@ -10,6 +10,9 @@ use rustix::io::Errno;
 use crate::error::{Error, Result};
 use crate::format::layout;
 
+/// Readers of every release ignore a longer note.
+const NOTE_BYTES: usize = 128;
+
 /// The daemon's side. Dropping it removes the note.
 pub(crate) struct ProgressNote {
     lock: PathBuf,
@@ -23,7 +26,10 @@ impl ProgressNote {
 
     /// If the note cannot be written, commands wait only for their usual time.
     pub(crate) fn set(&mut self, phase: &str, count: u64) {
-        let note = format!("{count} {phase}");
+        let mut note = format!("{count} {phase}");
+        while note.len() > NOTE_BYTES {
+            note.pop();
+        }
         let set =
             rustix::fs::lsetxattr(&self.lock, layout::PROGRESS_XATTR, note.as_bytes(), XattrFlags::empty());
         self.is_set |= set.inspect_err(|e| log::debug!("cannot note the progress in the store: {e}")).is_ok();
@@ -42,7 +48,7 @@ impl Drop for ProgressNote {
 
 /// The phase and the count in a lock file's note.
 fn read(lock: &Path) -> Option<(String, u64)> {
-    let mut bytes = [0; 128];
+    let mut bytes = [0; NOTE_BYTES];
     let length = rustix::fs::lgetxattr(lock, layout::PROGRESS_XATTR, &mut bytes[..]).ok()?;
     let (count, phase) = std::str::from_utf8(&bytes[..length]).ok()?.split_once(' ')?;
     Some((phase.replace(char::is_control, " "), count.parse().ok()?))
@@ -127,5 +133,8 @@ mod tests {
         drop(note);
         assert_eq!([is_over(), is_over()], [false, true]);
         assert_eq!(told, ["keys saved: 7"]);
+        let mut note = ProgressNote::new(store.path());
+        note.set(&"x".repeat(200), 1);
+        assert_eq!(progress_of(store.path()), Some(("x".repeat(126), 1)));
     }
 }

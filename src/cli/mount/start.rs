@@ -166,7 +166,8 @@ impl<'a> Start<'a> {
         let mut tell_all = |phase: &str, count| {
             tell(phase, count);
             if let Some(note) = &mut note {
-                note.set(phase, count);
+                // The details in brackets are in the log.
+                note.set(phase.split(" (").next().unwrap_or(phase), count);
             }
         };
         reporter.during(|| {
