@@ -90,7 +90,10 @@ impl<B: Buffer> Cache<B> {
                 Ok(Ok(())) | Err(_) => {}
             }
         }
-        let has_working_drive = self.drives.iter().any(|drive| drive.status.last_known().is_some());
+        let has_working_drive = self
+            .drives
+            .iter()
+            .any(|drive| drive.status.last_known().is_some() || drive.directory.has_stand_in());
         first_missing.filter(|_| !has_working_drive).map_or(Ok(()), Err)
     }
 

@@ -29,6 +29,8 @@ pub(crate) struct Directory {
     may_be_plain: AtomicBool,
     /// True if `check` failed, as it does for a drive that is not mounted yet.
     was_unusable: AtomicBool,
+    /// True if the last status that was read came from a stand-in.
+    has_stand_in: AtomicBool,
     tenant: OnceLock<Tenant>,
     /// What the namespace stands for.
     pub(crate) description: OnceLock<String>,
@@ -64,6 +66,7 @@ impl Directory {
             namespace: namespace.to_owned(),
             may_be_plain: false.into(),
             was_unusable: false.into(),
+            has_stand_in: false.into(),
             tenant: OnceLock::new(),
             description: OnceLock::new(),
         })
@@ -99,6 +102,10 @@ impl Directory {
     /// False for a plain directory, and for a drive that has not come yet. A mount whose daemon does not answer counts.
     pub(crate) fn was_mounted(&self) -> bool {
         self.tenant.get().is_some() || !(self.is_plain() || self.was_unusable.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn has_stand_in(&self) -> bool {
+        self.has_stand_in.load(Ordering::Relaxed)
     }
 
     pub(crate) fn no_answer(&self) -> Error {
@@ -174,6 +181,9 @@ impl Directory {
 
     /// Fails if the daemon is dead or the mount is gone. The kernel answers stat(2) from its cache, but never statfs(2).
     pub(crate) fn probe(&self) -> Result<()> {
+        if self.has_stand_in() {
+            return self.status().map(drop);
+        }
         let tenant = if self.is_plain() { None } else { self.tenant()? };
         match tenant {
             None => is_fuse(&self.path).map(drop).map_err(|e| cannot("reach", &self.path, e)),
@@ -185,6 +195,7 @@ impl Directory {
         }
     }
 
+    /// Fails if a stand-in serves the mount. That has none of the store's keys, and keeps none.
     pub(crate) fn status(&self) -> Result<Status> {
         let Some(tenant) = self.tenant()? else {
             let disk = rustix::fs::statvfs(&self.path).map_err(|e| cannot("reach", &self.path, e))?;
@@ -203,6 +214,12 @@ impl Directory {
             });
         };
         let (name, status) = tenant.status()?;
+        let stand_in = stand_in_reason(&status);
+        self.has_stand_in.store(stand_in.is_some(), Ordering::Relaxed);
+        if let Some(reason) = stand_in {
+            let sentence = format!("a stand-in serves {:?} in place of its store: {reason}", self.path);
+            return Err(Error::new(ErrorKind::NotConnected, sentence));
+        }
         let (storage_id, own) = (status["storage_id"].as_str().unwrap_or_default(), &status["tenants"][0]);
         let below =
             if self.namespace.is_empty() { Some(tenant.prefix.as_path()) } else { tenant.prefix.parent() };
@@ -266,6 +283,12 @@ impl Tenant {
     }
 }
 
+/// Why a stand-in serves, if one does. A daemon of version 0.5 names only the missing drive.
+fn stand_in_reason(status: &Value) -> Option<String> {
+    let missing = || status["missing_drive"].as_str().map(|drive| format!("the drive {drive} cannot serve"));
+    status["stand_in"].as_str().map(str::to_owned).or_else(missing)
+}
+
 fn is_fuse(path: &Path) -> Result<bool> {
     Ok(rustix::fs::statfs(path)?.f_type == FUSE_SUPER_MAGIC)
 }
@@ -282,4 +305,18 @@ fn is_fencefs(path: &Path) -> Result<bool> {
 /// Whether the nearest existing ancestor of `path` is on a fencefs mount.
 fn is_below_fencefs(path: &Path) -> bool {
     path.ancestors().find(|above| above.exists()).is_some_and(|above| is_fencefs(above).unwrap_or(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn either_member_of_the_status_shows_a_stand_in() {
+        assert_eq!(stand_in_reason(&json!({"stand_in": null, "missing_drive": null})), None);
+        assert_eq!(stand_in_reason(&json!({"stand_in": "a scan"})).unwrap(), "a scan");
+        assert!(stand_in_reason(&json!({"missing_drive": "/nvme"})).unwrap().contains("/nvme"));
+    }
 }

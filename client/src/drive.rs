@@ -122,6 +122,7 @@ impl Drive {
 
     /// Fails if the daemon is dead or the mount is gone, either of which a lookup may report as a missing name.
     pub(crate) fn probe(&self) -> Result<()> {
+        self.status.refresh();
         self.health.probe(|| self.directory.probe())
     }
 

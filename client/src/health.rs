@@ -26,7 +26,7 @@ pub(crate) enum Condition {
     Ready,
     /// A call has not returned within the timeout. The drive gets no work until it does.
     Stalled,
-    /// The daemon is dead or the mount is gone. Calls are still tried, since they fail at once.
+    /// The daemon is dead, the mount is gone, or a stand-in serves. Calls are still tried, since they fail at once.
     Unreachable,
     /// The disk gives errors. Other drives are preferred for one timeout.
     Failing,

@@ -79,7 +79,7 @@ impl Opener<'_> {
     /// Returns how many of the first keys the daemon has settled, or `None` if it does not lend.
     fn borrow<B: Buffer>(&mut self, keys: &[Key<B>]) -> Option<usize> {
         let drive = self.drive;
-        if keys[0].is_answered() {
+        if keys[0].is_answered() || drive.directory.has_stand_in() {
             return None;
         }
         let files =

@@ -20,6 +20,10 @@ use crate::sweep::{Share, Sweep};
 /// The daemon answers from memory, so one slice is prepared while it works on another, and more would only wait.
 const SLICES: Share = Share { threads: 2, turn: 1 };
 
+/// A job's deletes are cut into this many slices, or into more if those would have over `MOST_DELETES` keys.
+const DELETE_SLICES: Share = Share { threads: 8, turn: 1 };
+const MOST_DELETES: usize = 256;
+
 /// Runs a call on a key's file. `None` means that there is no such file.
 pub(crate) fn on_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
     match drive.health.watch(Call::Metadata, call) {
@@ -51,7 +55,7 @@ pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
 
 pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     // A put needs each value's length, which only its file has.
-    if keys[0].kind() == Kind::Put || drive.directory.is_plain() {
+    if keys[0].kind() == Kind::Put || drive.directory.is_plain() || drive.directory.has_stand_in() {
         return find_by_path(drive, keys);
     }
     let slices = keys.chunks(find::MAX_KEYS).map(<[_]>::to_vec).collect();
@@ -64,6 +68,9 @@ fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     while rest.first().is_some_and(|key| !key.is_answered()) {
         let ask = || find::call::<LOOK_UP>(&drive.directory.open()?, rest.iter().map(Key::name), 0, 0);
         let Ok(found) = drive.health.ask(ask) else { break };
+        if found.iter().any(|found| found.is_err()) {
+            drive.status.refresh();
+        }
         for (key, found) in rest.iter().zip(&found) {
             match found {
                 Ok(_) if !drive.damage.has(key.name()) => key.answer(Ok(Answer::Present)),
@@ -88,16 +95,39 @@ fn find_by_path<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
 }
 
 pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    probe_and_sweep(drive, keys, |drive, key| {
-        if key.is_answered() {
-            return;
+    let length = keys.len().div_ceil(DELETE_SLICES.threads).min(MOST_DELETES);
+    let slices = keys.chunks(length).map(<[_]>::to_vec).collect();
+    Sweep::start(drive, pool_of(&keys[0]), DELETE_SLICES, slices, |drive, keys: Vec<Key<B>>| {
+        if !keys[0].is_answered()
+            && let Err(e) = delete_from_store(drive, &keys)
+            && let Some(key) = keys.iter().find(|key| !key.is_answered())
+        {
+            drive.refuse(key, e);
         }
-        let deleted = on_file(drive, || fs::remove_file(drive.directory.file(key.name())));
-        if let Ok(Some(())) = deleted {
-            drive.report_loss(key.name(), "deleted");
-        }
-        drive.answer(&key, "delete", deleted.map(|file| file.map_or(Answer::Absent, |()| Answer::Done)));
     });
+}
+
+/// A stand-in lacks every key. So a key counts as absent only if the store served before and after the attempt.
+fn delete_from_store<B>(drive: &Drive, keys: &[Key<B>]) -> Result<()> {
+    drive.status.require_store()?;
+    let mut absent = Vec::new();
+    for key in keys.iter().filter(|key| !key.is_answered()) {
+        match on_file(drive, || fs::remove_file(drive.directory.file(key.name()))) {
+            Ok(None) => absent.push(key),
+            Ok(Some(())) => {
+                drive.report_loss(key.name(), "deleted");
+                key.answer(Ok(Answer::Done));
+            }
+            Err(e) => drive.answer(key, "delete", Err(e)),
+        }
+    }
+    if !absent.is_empty() {
+        drive.status.require_store()?;
+    }
+    for key in absent {
+        key.answer(Ok(Answer::Absent));
+    }
+    Ok(())
 }
 
 /// Brings the keys' inodes into memory, so that the thread that takes them in order does not wait for the disk at each.

@@ -35,7 +35,7 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>, s
     let own = Arc::clone(drive);
     drive.background.run(move || {
         let action = if seconds == 0 { "release" } else { "retain" };
-        let sent = own.probe().and_then(|()| {
+        let sent = own.status.require_store().and_then(|()| {
             send_all(&own, &keys, seconds, action).map_err(|e| cannot(action, own.directory.path(), e))
         });
         if let Err(e) = sent {

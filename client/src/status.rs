@@ -18,6 +18,9 @@ use crate::pool::Pool;
 /// In a fleet a request has the time of another host's clock. It is believed only for an epoch that was read this soon.
 const FLEET_WINDOW: Duration = Duration::from_millis(50);
 
+/// How often misses have the status read, which shows whether they come from a stand-in.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
 /// When a job was submitted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Submission(Instant, SystemTime);
@@ -56,14 +59,21 @@ struct State {
     /// Questions are numbered. One read answers all that were asked before it began.
     asked: u64,
     answered: u64,
+    asked_at: Instant,
     /// When the read in progress was requested.
     reading_since: Option<Instant>,
 }
 
 impl StatusReader {
     pub(crate) fn new(directory: Arc<Directory>, health: Arc<Health>) -> Result<StatusReader> {
-        let state =
-            Mutex::new(State { known: None, last_read: Ok(()), asked: 0, answered: 0, reading_since: None });
+        let state = Mutex::new(State {
+            known: None,
+            last_read: Ok(()),
+            asked: 0,
+            answered: 0,
+            asked_at: Instant::now(),
+            reading_since: None,
+        });
         let shared = Arc::new(Shared { directory, health, state, answered: Condvar::new() });
         Ok(StatusReader { shared, thread: Pool::new("fencefs-status", 1)? })
     }
@@ -76,11 +86,26 @@ impl StatusReader {
     pub(crate) fn ask(&self) {
         let mut state = self.shared.state.lock();
         state.asked += 1;
+        state.asked_at = Instant::now();
         if state.reading_since.is_none() {
             state.reading_since = Some(Instant::now());
             let shared = Arc::clone(&self.shared);
             self.thread.run(move || shared.answer_all());
         }
+    }
+
+    /// Starts a read, unless the last one is recent.
+    pub(crate) fn refresh(&self) {
+        if self.shared.state.lock().asked_at.elapsed() >= REFRESH_INTERVAL {
+            self.ask();
+        }
+    }
+
+    /// Fails unless the store itself serves the mount now.
+    pub(crate) fn require_store(&self) -> Result<()> {
+        self.ask();
+        self.wait(Duration::MAX);
+        self.shared.state.lock().last_read.as_ref().map_err(copy).copied()
     }
 
     /// Waits for the reads that were asked for, until one has taken longer than `patience`.

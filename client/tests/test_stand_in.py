@@ -1,0 +1,34 @@
+"""A mount whose stand-in serves counts as a failed drive."""
+
+import fencefs
+import pytest
+from mounts import PRESET, load, loop_disk, names, put, run, states, wait_for
+
+
+@pytest.mark.parametrize("first_call", ["delete", "put", "contains"])
+def test_a_reload_from_a_stand_in_ends_the_failure_that_the_stand_in_began(mounts, tmp_path, first_call):
+    old, new, drive = names("old", 20), names("new", 20), tmp_path / "drive"
+    with loop_disk(tmp_path / "image", drive):
+        device = run("findmnt", "-no", "SOURCE", drive).strip()
+        good, bad = mounts(), mounts(disk=drive)
+        with fencefs.Cache([good.tenant, bad.tenant]) as cache:
+            assert all(put(cache, old))
+            bad.run("umount", bad.root)
+            run("umount", "--lazy", drive)
+            try:
+                bad.run("mount", bad.store, bad.root, f"--require-drive={drive}", PRESET, "--no-keep-awake", "--serve-without-drive")
+                if first_call == "delete":
+                    assert all(cache.delete(old).failed)
+                if first_call == "contains":
+                    wait_for(lambda: all(cache.contains(new).failed))
+                # A stand-in would take values as small as these.
+                assert all(put(cache, new, 4096))
+                assert states(cache) == ["ready", "unreachable"]
+                assert "stand-in" in cache.stats()["drives"][1]["last_error"]
+                fencefs.Cache([tmp_path / "missing", bad.tenant]).close()
+            finally:
+                run("mount", device, drive)
+            wait_for(lambda: states(cache) == ["ready", "ready"])
+            assert all(load(cache, new, 4096))
+            assert not any(cache.delete(old).failed) and not any(cache.contains(old))
+        bad.run("umount", bad.root)
