@@ -24,6 +24,7 @@ HEADINGS = {
     "memory": "## Memory\n",
     "large": "## Millions of keys\n",
     "retentions": "## Retentions\n",
+    "outages": "## Outages\n",
 }
 # Other names that --parts accepts.
 SUCCESSORS = {"values": "engines", "cold": "engines", "puts": "engines", "clear": "removal"}
