@@ -496,6 +496,8 @@ impl<'a> Checkpoint<'a> {
 mod tests {
     use super::*;
 
+    const WITH_UNVERIFIED: &[u8] = include_bytes!("../../mount-tests/fixtures/checkpoint-4-unverified");
+
     fn sample() -> (Head, Vec<TenantPart>, Vec<CheckpointEntry<'static>>) {
         let head = Head { storage_id: Uuid::new_v4(), superblock: 1, applied: 2, stop: 3 };
         let part = |name: &[u8], keys| TenantPart {
@@ -581,9 +583,11 @@ mod tests {
 
     #[test]
     fn what_each_version_has_written_is_read() {
-        let written: [(&[u8], bool); 2] = [
+        let written: [(&[u8], bool); 3] = [
             (include_bytes!("../../mount-tests/fixtures/checkpoint-3"), false),
             (include_bytes!("../../mount-tests/fixtures/checkpoint-4"), true),
+            // A scan has found this value, and learned no handle.
+            (WITH_UNVERIFIED, false),
         ];
         for (bytes, has_handles) in written {
             let read = Checkpoint::decode(bytes).unwrap();
@@ -599,6 +603,13 @@ mod tests {
             let values = || found.iter().filter(|entry| entry.kind == RecordKind::File);
             assert!(values().all(|entry| entry.handle.is_empty() != has_handles));
         }
+    }
+
+    #[test]
+    fn an_unverified_value_keeps_its_flag() {
+        let piece = Reader::new(WITH_UNVERIFIED).unwrap().piece(3, |_, _| Ok(())).unwrap().unwrap();
+        let unverified = piece.entries().flatten().filter(|(_, is_unverified)| *is_unverified);
+        assert!(unverified.map(|(entry, _)| entry.name).eq([b"key"]));
     }
 
     #[test]
