@@ -162,6 +162,13 @@ pub(crate) fn each_with(settings: impl Fn(Builder) -> Builder, body: impl Fn(&mu
     }
 }
 
+/// Runs a long test on one mount. For tests that have empty values, so that passthrough plays no part.
+pub(crate) fn once(body: impl Fn(&mut Mount)) {
+    if can_mount() {
+        body(&mut Builder::new().mount());
+    }
+}
+
 /// Runs a test once: the `turn`-th in a row with passthrough, the next one without, and with eviction and without in
 /// twos. For rows of many steps where each pair of settings need not meet each step.
 #[cfg(feature = "failpoints")]

@@ -73,8 +73,7 @@ fn a_running_prefetch_excludes_another_and_ends_on_request_or_with_the_mount() {
     if !can_mount() {
         return;
     }
-    // At a share of 1 %, each value is followed by a pause of 20 seconds.
-    let mut m = Builder::new().env("FAILPOINTS", "prefetch.value=sleep(200)").mount();
+    let mut m = Builder::new().env("FAILPOINTS", "prefetch.pause=return").mount();
     m.shell("for k in $(seq 20); do echo v > $M/$k; done").ok();
     let start = "prefetch share=1 time=1h";
     assert_eq!(m.control(start).1["state"], "running");

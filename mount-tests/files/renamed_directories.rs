@@ -157,7 +157,7 @@ for name, file in writers.items(): file.write(name + 'open'); file.close()
 /// The daemon dies while the records follow. `scripts/bulk-cost rename` measures how long the call takes.
 #[test]
 fn ten_thousand_keys_are_renamed_at_once() {
-    each(|m| {
+    crate::harness::once(|m| {
         m.python(
             "import os; M = os.environ['M']; os.chdir(M); os.mkdir('a')
 for n in range(10000): os.mknod('a/%d' % n)

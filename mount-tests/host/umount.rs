@@ -25,12 +25,18 @@ fn a_signal_ends_the_mount_beside_a_container() {
 }
 
 #[test]
+#[cfg(feature = "failpoints")]
 fn the_helper_of_umount_waits_for_the_store_and_refuses_no_container() {
     on_a_host(
         r#"mkdir sbin; ln -s $F sbin/umount.fuse.fencefs; mount -t overlay -o lowerdir=$W/sbin:/sbin sbin /sbin
-           FAILPOINTS='checkpoint.begin=sleep(300)' $F mount $S $R --supervise; echo v > $M/k
+           FAILPOINT_BARRIERS=umount-$$ $F mount $S $R --supervise; echo v > $M/k
            fails 32 busy umount $R -c 3< $M/k
-           umount $R -c; umount disk
+           python3 -uc "import signal, socket
+barrier = socket.create_server('\0umount-$$/checkpoint.begin', family=socket.AF_UNIX); print()
+held = barrier.accept(); print(); signal.pause()" >&5 & barrier=$!; read -rt 30 -u 5
+           umount $R -c & read -rt 30 -u 5
+           status=0; timeout 0.3 tail -s 0.02 --pid $! -f /dev/null || status=$?; [ $status = 124 ]
+           stop $barrier; wait $!; umount disk
            mount -o loop img disk; $F mount $S $R; container $M
            fails 0 "still mounted for pid $! " umount $R -c"#,
     );

@@ -1,46 +1,30 @@
 //! What the kernel has cached of a tenant that is under load, or that keeps its directories.
 
-use std::fs;
-
-use crate::barrier::Barrier;
+use crate::barrier::{Barrier, wait_until_stuck};
 use crate::daemon::supervise::hand_on;
-use crate::harness::{Builder, Mount, each_with};
-use crate::machine::{can_hand_over, can_inspect_daemons};
-use crate::removal::{Control, assert_counters_equal_the_disk, generation, wait_complete};
+use crate::harness::{Builder, each_with, wait_until};
+use crate::machine::can_hand_over;
+use crate::removal::{Control, PATIENCE, assert_counters_equal_the_disk, generation, wait_complete};
 
 /// Fail points that make the kernel one before Linux 6.16.
 const OLD_KERNEL: &str = ";boundary.epoch=return;boundary.prune=return";
 
-/// Evictions whose entry the kernel has not been told of. Each is one write(2) of a thread `fencefs-forget`.
-fn backlog(m: &Mount) -> u64 {
-    let evicted = m.status_number("evicted_keys");
-    let writes = |thread: fs::DirEntry| {
-        let read = |name| fs::read_to_string(thread.path().join(name)).ok();
-        let io = read("io").filter(|_| read("comm").is_some_and(|name| name == "fencefs-forget\n"))?;
-        io.lines().find_map(|line| line.strip_prefix("syscw: "))?.parse::<u64>().ok()
-    };
-    let threads = fs::read_dir(format!("/proc/{}/task", m.pid().as_raw_nonzero())).unwrap();
-    evicted.saturating_sub(threads.flatten().filter_map(writes).sum())
-}
-
+/// The daemon lets 128 invalidations queue up before closes wait for them.
 #[test]
 fn writers_do_not_outrun_the_invalidation_of_evicted_keys() {
-    if !can_inspect_daemons() {
-        return;
-    }
     each_with(
-        |b: Builder| b.arg("--max-keys=20").env("FAILPOINTS", "invalidate.entry=sleep(5)"),
+        |b: Builder| b.arg("--max-keys=20").barriers(),
         |m| {
-            m.python(
-                "import os, threading
-def put(thread):
-    for n in range(125):
-        with open(f'{os.environ[\"M\"]}/{thread}-{n}', 'wb') as file: file.write(b'x')
-for thread in range(4): threading.Thread(target=put, args=(thread,)).start()",
-            )
-            .ok();
-            let (evicted, queued) = (m.status_number("evicted_keys"), backlog(m));
-            assert!(evicted >= 480 && queued < 200, "{queued} of {evicted}");
+            let invalidating = Barrier::at(m, "invalidate.entry");
+            let mut writer = m.peer();
+            writer.begin("for n in range(400): write(f'{M}/{n}', b'x')");
+            assert!(wait_until(PATIENCE, || m.status_number("evicted_keys") >= 100));
+            wait_until_stuck(m, &writer);
+            let queued = m.status_number("evicted_keys");
+            drop(invalidating);
+            assert!(writer.finish().get("ok").is_some());
+            assert!(queued < 300, "{queued}");
+            assert!(m.status_number("evicted_keys") >= 380);
         },
     );
 }

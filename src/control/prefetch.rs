@@ -141,7 +141,6 @@ impl PacedReader {
 
     fn read_value(&mut self, id: NodeId) -> ControlFlow<PrefetchState> {
         self.next_read_bytes()?;
-        stall!("prefetch.value");
         let value = match self.store.open_uncounted(id) {
             Ok(Some(value)) => value,
             Ok(None) => return ControlFlow::Continue(()),
@@ -195,6 +194,8 @@ impl PacedReader {
 
 /// The pause that keeps a burst of reading at its share of the time.
 fn pause_after(burst: Duration, share_percent: u8) -> Duration {
+    // A test holds the run in its first pause, which only a stop ends.
+    fail::fail_point!("prefetch.pause", |_| Duration::from_secs(1800));
     let share = u32::from(share_percent.clamp(1, 100));
     if burst < BURST { Duration::ZERO } else { burst * (100 - share) / share }
 }

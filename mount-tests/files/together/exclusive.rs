@@ -27,19 +27,25 @@ fn who_has_seen_an_exclusive_file_reads_all_of_it_or_nothing() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn an_append_joins_an_exclusive_file_that_is_closed_while_it_is_opened() {
+    use crate::barrier::{Barrier, wait_until_stuck};
+
     crate::harness::each_with(
-        |builder| builder.env("FAILPOINTS", "open.unfinished=sleep(2)"),
+        |builder| builder.barriers().arg("--event-loops=4"),
         |m| {
-            let mut rotator = m.peer();
-            rotator.run(
-                "import itertools; numbers = itertools.count()
-def rotate():
-    try: os.rename(M + '/log', f'{M}/old{next(numbers)}'); os.close(os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_EXCL))
-    except (FileNotFoundError, FileExistsError): pass",
-            );
-            let appends = "fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.write(fd, b'x'); os.close(fd)";
-            beside(m, (250, &[appends; 4]), &mut rotator, "rotate()");
-            assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 1000);
+            let [mut creator, mut appender] = [m.peer(), m.peer()];
+            for meanwhile in ["os.close(fd)", "os.close(fd); os.rename(M + '/log', M + '/old')"] {
+                creator.run("fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_EXCL)");
+                let opening = Barrier::at(m, "open.unfinished");
+                appender.begin("fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.write(fd, b'x'); os.close(fd)");
+                let held = opening.hold_first();
+                creator.begin(meanwhile);
+                wait_until_stuck(m, &creator);
+                drop(held);
+                for answer in [creator.finish(), appender.finish()] {
+                    assert!(answer.get("ok").is_some(), "{meanwhile}: {answer}");
+                }
+                assert_eq!(m.shell("cat $M/*; rm $M/*").ok(), "x", "{meanwhile}");
+            }
         },
     );
 }

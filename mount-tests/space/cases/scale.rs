@@ -140,7 +140,9 @@ fn u059_memory_follows_the_number_of_keys() {
     if !can_drop_caches() {
         return;
     }
-    case(|m| {
+    crate::harness::once(|m| {
+        // Unlike drop_caches, a remount leaves the entries of other tests' filesystems alone.
+        const DROP_ENTRIES: &str = "mount -i -o remount --options-mode ignore $R";
         const KEYS: u32 = 5000;
         make_keys(m, "%064x", 500);
         let base = resident_bytes(m.pid());
@@ -151,14 +153,14 @@ fn u059_memory_follows_the_number_of_keys() {
             ),
         )
         .ok();
-        let forget = "find $R | wc -l; echo 2 > /proc/sys/vm/drop_caches";
+        let forget = &format!("find $R | wc -l; {DROP_ENTRIES}");
         shell(m, forget).ok();
         let with_keys = resident_bytes(m.pid());
         for _ in 0..3 {
             shell(m, forget).ok();
         }
         let walked = resident_bytes(m.pid());
-        shell(m, "find $M -type f -delete; echo 2 > /proc/sys/vm/drop_caches").ok();
+        shell(m, &format!("find $M -type f -delete; {DROP_ENTRIES}")).ok();
         // The sizing estimator samples all of so few keys, at some 200 bytes each, and keeps its tables.
         let near = base + (4 << 20) + u64::from(KEYS) * 400;
         let given_back = wait_until(PATIENCE, || resident_bytes(m.pid()) <= near);

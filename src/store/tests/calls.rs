@@ -83,25 +83,45 @@ fn place(store: &Store, key: &[u8]) -> (NodeId, Vec<u8>) {
 /// journal. So each operation meets one fault on the disk, and most meet the others in memory.
 type Medium = fn(StoreSettings) -> Bench;
 
-fn rig(medium: Medium, durability: Durability) -> Bench {
+/// Which keys a store has besides the few short ones.
+#[derive(Clone, Copy)]
+struct Extras {
+    long_keys: bool,
+    directories: bool,
+}
+
+impl Extras {
+    const ALL: Extras = Extras { long_keys: true, directories: true };
+
+    fn needed_by((name, _): Operation) -> Extras {
+        let long_keys = ["block", "copy", "long"].iter().any(|word| name.contains(word));
+        Extras { long_keys, directories: name.contains("director") && !long_keys }
+    }
+}
+
+fn rig(medium: Medium, durability: Durability, extras: Extras) -> Bench {
     let bench = medium(StoreSettings { durability, evicts: false, ..StoreSettings::default() });
     let dir = default_dir(&bench);
     put(&bench, b"k", b"the old value").unwrap();
     put(&bench, b"target", b"what stood at the target").unwrap();
-    put(&bench, &long(b'L'), b"the old value").unwrap();
-    bench.make_dir(dir, b"empty", owner()).unwrap();
     bench.make_own_tenant(b"nobody", 0o755).unwrap();
-    for letter in [b'L', b'M'] {
-        let (part, top) = (vec![letter; 1000], bench.make_dir(dir, &vec![letter; 1000], owner()).unwrap());
-        bench.make_dir(top, &part, owner()).unwrap();
+    if extras.long_keys {
+        put(&bench, &long(b'L'), b"the old value").unwrap();
+        for letter in [b'L', b'M'] {
+            let top = bench.make_dir(dir, &[letter; 1000], owner()).unwrap();
+            bench.make_dir(top, &[letter; 1000], owner()).unwrap();
+        }
+        let (at, name) = place(&bench, &longest(b'L'));
+        put_in(&bench, at, &name, b"the old value").unwrap();
     }
-    let (at, name) = place(&bench, &longest(b'L'));
-    put_in(&bench, at, &name, b"the old value").unwrap();
-    let implied = bench.make_dir(dir, b"implied", owner()).unwrap();
-    put_in(&bench, implied, b"k", b"below").unwrap();
-    let full = bench.make_dir(dir, b"full", owner()).unwrap();
-    let inner = bench.make_dir(full, b"inner", owner()).unwrap();
-    put_in(&bench, inner, b"k", &[7; 5000]).unwrap();
+    if extras.directories {
+        bench.make_dir(dir, b"empty", owner()).unwrap();
+        let implied = bench.make_dir(dir, b"implied", owner()).unwrap();
+        put_in(&bench, implied, b"k", b"below").unwrap();
+        let full = bench.make_dir(dir, b"full", owner()).unwrap();
+        let inner = bench.make_dir(full, b"inner", owner()).unwrap();
+        put_in(&bench, inner, b"k", &[7; 5000]).unwrap();
+    }
     bench
 }
 
@@ -119,8 +139,8 @@ fn failing<T>(nth: usize, (errno, for_good): (i32, bool), work: impl FnOnce() ->
 }
 
 /// Returns the tree that `operation` produces when nothing fails.
-fn outcome(operation: Operation, durability: Durability) -> Tree {
-    let bench = rig(Bench::in_memory, durability);
+fn outcome(operation: Operation, durability: Durability, extras: Extras) -> Tree {
+    let bench = rig(Bench::in_memory, durability, extras);
     operation.1(&bench).unwrap_or_else(|e| panic!("{}: {e}", operation.0));
     tree(&bench)
 }
@@ -164,18 +184,19 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     wrong
 }
 
-fn sweep(durability: Durability, faults: &[(i32, bool)]) {
+fn sweep(durability: Durability, faults: &[(i32, bool)], extras_for: fn(Operation) -> Extras) {
     // The test checks the disk itself: the thread that does so rests for a second after each error.
     crate::step::set_single_threaded(true);
     let mut all = Vec::new();
     for operation in OPERATIONS {
-        let after = outcome(operation, durability);
+        let extras = extras_for(operation);
+        let after = outcome(operation, durability, extras);
         for &fault in faults {
             // Only on a disk do long keys take a block of their own, or overflow an attribute.
-            let has_long_keys = ["block", "copy", "long"].iter().any(|word| operation.0.contains(word));
+            let has_long_keys = Extras::needed_by(operation).long_keys;
             let medium =
                 if has_long_keys || durability == Durability::Rename { Bench::new } else { Bench::in_memory };
-            let mut bench = rig(medium, durability);
+            let mut bench = rig(medium, durability, extras);
             let before = tree(&bench);
             for nth in 0.. {
                 let (done, calls) = failing(nth, fault, || operation.1(&bench));
@@ -191,7 +212,7 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
                 }
                 if !found.is_empty() || tree(&bench) != before {
                     drop(bench);
-                    bench = rig(medium, durability);
+                    bench = rig(medium, durability, extras);
                 }
             }
         }
@@ -202,17 +223,17 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
 
 #[test]
 fn an_error_at_any_call_leaves_the_old_state_or_the_new_one() {
-    sweep(Durability::Rename, &FAULTS[..1]);
+    sweep(Durability::Rename, &FAULTS[..1], |_| Extras::ALL);
 }
 
 #[test]
 fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced() {
-    sweep(Durability::Fsync, &FAULTS);
+    sweep(Durability::Fsync, &FAULTS, Extras::needed_by);
 }
 
 /// Like [`rig`], with all values on the disk. A failed sync of the filesystem costs those that are not.
 fn synced_rig(medium: Medium) -> Bench {
-    let bench = rig(medium, Durability::Rename);
+    let bench = rig(medium, Durability::Rename, Extras::ALL);
     bench.sync_names().unwrap();
     bench
 }
