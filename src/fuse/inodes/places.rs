@@ -5,8 +5,9 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
+use std::ops::Range;
 
-use hashbrown::{DefaultHashBuilder, HashTable};
+use hashbrown::DefaultHashBuilder;
 
 use super::lines::{JournalPlace, Line};
 use crate::long_step::{LongStep, Phase};
@@ -23,9 +24,8 @@ pub(super) struct Places {
     text: String,
     entries: Vec<Entry>,
     hasher: DefaultHashBuilder,
-    /// The last entry of each number, and of each place. Either may be outdated.
-    by_number: HashTable<Position>,
-    by_place: HashTable<Position>,
+    by_number: Chains,
+    by_place: Chains,
 }
 
 #[derive(Debug)]
@@ -60,64 +60,87 @@ pub(super) struct Notes<'a> {
 impl Places {
     pub(super) fn read(text: &str) -> (Places, Notes<'_>) {
         let step = LongStep::begin(Phase::Inheriting);
-        let lines = text.bytes().filter(|byte| *byte == b'\n').count();
-        let mut places = Places {
-            text: String::with_capacity(text.len()),
-            entries: Vec::with_capacity(lines),
-            hasher: DefaultHashBuilder::default(),
-            by_number: HashTable::with_capacity(lines),
-            by_place: HashTable::with_capacity(lines),
-        };
-        let mut notes = Notes::default();
+        let mut places = Places { text: String::with_capacity(text.len()), ..Places::default() };
+        let mut others = Vec::new();
         for (line, count) in text.split_inclusive('\n').zip(1..) {
-            places.apply(line, &mut notes);
+            match Line::parse(line) {
+                Some(Line::At(number, place)) if place.is_directory => places.push(line, number, &place),
+                Some(Line::Cached(_)) | None => {}
+                Some(other) => others.push((other, places.end())),
+            }
             if count % LINES_PER_REPORT == 0 {
                 step.advance(LINES_PER_REPORT);
             }
+        }
+        for first in (0..places.end()).step_by(LINES_PER_REPORT) {
+            places.index(first..places.end().min(first + LINES_PER_REPORT as Position));
+            step.advance(LINES_PER_REPORT);
+        }
+        let mut notes = Notes::default();
+        for (line, end) in others {
+            places.apply(line, end, &mut notes);
         }
         notes.moving.retain(|number, _| places.of_number(*number).is_some());
         (places, notes)
     }
 
-    fn apply<'a>(&mut self, line: &'a str, notes: &mut Notes<'a>) {
-        match Line::parse(line) {
-            Some(Line::At(number, place)) if place.is_directory => {
-                if !notes.moving.is_empty() {
-                    notes.moving.remove(&number);
+    /// Applies a line that gives no directory's place, and that follows the entries before `end`.
+    fn apply<'a>(&mut self, line: Line<'a>, end: Position, notes: &mut Notes<'a>) {
+        match line {
+            Line::At(number, place) => _ = notes.files.insert(number, place),
+            Line::Moving(number, place) => {
+                let Some(origin) = self.with_number(number).find(|at| *at < end) else { return };
+                notes.origins.push(origin);
+                if self.is_current(origin) {
+                    notes.moving.insert(number, place);
                 }
-                self.push(line, number, &place);
             }
-            Some(Line::At(number, place)) => _ = notes.files.insert(number, place),
-            Some(Line::Moving(number, place)) => {
-                notes.origins.extend(self.of_number(number));
-                notes.moving.insert(number, place);
-            }
-            Some(Line::Gone(number)) => {
-                if let Some(at) = self.of_number(number) {
+            Line::Gone(number) => {
+                if let Some(at) = self.of_number(number).filter(|at| *at < end) {
                     self.entries[at as usize].is_current = false;
                 }
             }
-            Some(Line::Refused { tid, flags }) => notes.refused_opens.push((tid, flags)),
-            Some(Line::Cached(_)) | None => {}
+            Line::Refused { tid, flags } => notes.refused_opens.push((tid, flags)),
+            Line::Cached(_) => {}
         }
     }
 
     /// Gives a number a new place.
     pub(super) fn put(&mut self, number: u64, place: &JournalPlace<'_>) {
         self.push(&Line::At(number, place.clone()).to_string(), number, place);
+        self.index(self.end() - 1..self.end());
     }
 
     fn push(&mut self, line: &str, number: u64, place: &JournalPlace<'_>) {
-        let new = self.end();
-        let Places { text, entries, hasher, by_number, by_place } = self;
-        text.push_str(line);
+        self.text.push_str(line);
         let word_bytes = place.word.len() as u32;
-        entries.push(Entry { number, parent: place.parent, end: text.len(), word_bytes, is_current: true });
-        let of_number = replace(by_number, hasher, new, |at| entries[at as usize].number);
-        let of_place = replace(by_place, hasher, new, |at| entries[at as usize].place(text));
-        for old in [of_number, of_place].into_iter().flatten() {
-            entries[old as usize].is_current = false;
+        self.entries.push(Entry {
+            number,
+            parent: place.parent,
+            end: self.text.len(),
+            word_bytes,
+            is_current: true,
+        });
+        self.by_number.push(self.hasher.hash_one(number));
+        self.by_place.push(self.hasher.hash_one((place.parent, &*place.word)));
+    }
+
+    /// Makes entries findable. Each outdates the one before it that has its number, or its place.
+    fn index(&mut self, new: Range<Position>) {
+        self.by_number.link(new.clone());
+        self.by_place.link(new.clone());
+        for at in new {
+            let of_number = self.by_number.before(at).find(|old| self.number(*old) == self.number(at));
+            let of_place = self.by_place.before(at).find(|old| self.place(*old) == self.place(at));
+            for old in [of_number, of_place].into_iter().flatten() {
+                self.entries[old as usize].is_current = false;
+            }
         }
+    }
+
+    /// The entries of a number, the newest first.
+    fn with_number(&self, number: u64) -> impl Iterator<Item = Position> {
+        self.by_number.with_hash(self.hasher.hash_one(number)).filter(move |at| self.number(*at) == number)
     }
 
     /// The position after the last entry.
@@ -131,13 +154,12 @@ impl Places {
     }
 
     pub(super) fn of_number(&self, number: u64) -> Option<Position> {
-        let found = self.by_number.find(self.hasher.hash_one(number), |at| self.number(*at) == number);
-        found.copied().filter(|at| self.is_current(*at))
+        self.with_number(number).next().filter(|at| self.is_current(*at))
     }
 
     pub(super) fn of_place(&self, place: (u64, &str)) -> Option<Position> {
-        let found = self.by_place.find(self.hasher.hash_one(place), |at| self.place(*at) == place);
-        found.copied().filter(|at| self.is_current(*at))
+        let found = self.by_place.with_hash(self.hasher.hash_one(place)).find(|at| self.place(*at) == place);
+        found.filter(|at| self.is_current(*at))
     }
 
     pub(super) fn number(&self, at: Position) -> u64 {
@@ -155,18 +177,57 @@ impl Places {
     }
 }
 
-/// Enters `new` into a table, and returns the position that had the same key.
-fn replace<K: std::hash::Hash + Eq>(
-    table: &mut HashTable<Position>,
-    hasher: &DefaultHashBuilder,
-    new: Position,
-    key_of: impl Fn(Position) -> K,
-) -> Option<Position> {
-    let key = key_of(new);
-    let entry =
-        table.entry(hasher.hash_one(&key), |at| key_of(*at) == key, |at| hasher.hash_one(key_of(*at)));
-    let old = std::mem::replace(entry.or_insert(new).get_mut(), new);
-    (old != new).then_some(old)
+/// A hash table whose buckets are chains of positions, the newest first.
+///
+/// Filling it takes no branch that depends on a bucket, so the processor fetches many buckets at once.
+/// An ordinary table waits for memory at each insertion.
+#[derive(Debug, Default)]
+struct Chains {
+    heads: Vec<Position>,
+    /// For each position, its hash and the next position of its chain.
+    links: Vec<(u32, Position)>,
+}
+
+const CHAIN_END: Position = Position::MAX;
+
+impl Chains {
+    fn push(&mut self, hash: u64) {
+        self.links.push((hash as u32, CHAIN_END));
+    }
+
+    fn link(&mut self, new: Range<Position>) {
+        if self.heads.is_empty() {
+            self.heads = vec![CHAIN_END; (2 * self.links.len()).next_power_of_two()];
+        }
+        let mask = self.heads.len() - 1;
+        for at in new {
+            let (hash, next) = &mut self.links[at as usize];
+            *next = std::mem::replace(&mut self.heads[*hash as usize & mask], at);
+        }
+    }
+
+    fn with_hash(&self, hash: u64) -> impl Iterator<Item = Position> {
+        let head = self.heads.get(hash as usize & self.heads.len().saturating_sub(1));
+        self.follow(head.copied().unwrap_or(CHAIN_END), hash as u32)
+    }
+
+    /// The older positions that have the hash of `at`.
+    fn before(&self, at: Position) -> impl Iterator<Item = Position> {
+        let (hash, next) = self.links[at as usize];
+        self.follow(next, hash)
+    }
+
+    fn follow(&self, mut next: Position, wanted: u32) -> impl Iterator<Item = Position> {
+        std::iter::from_fn(move || {
+            loop {
+                let (hash, older) = *self.links.get(next as usize)?;
+                let at = std::mem::replace(&mut next, older);
+                if hash == wanted {
+                    return Some(at);
+                }
+            }
+        })
+    }
 }
 
 /// (fuzzing) Writes down again what can be read of a text.
