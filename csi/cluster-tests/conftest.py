@@ -20,9 +20,9 @@ def running_cluster():
 
 @pytest.fixture(scope="module")
 def chart():
-    """The chart with its defaults, on both nodes."""
+    """The chart on both nodes. Calls wait for a new daemon, so that none may fail."""
     kubectl("label", "nodes", *NODES, "fencefs=yes")
-    install()
+    install("--set=daemon.maxWait=none")
     yield
     uninstall()
 

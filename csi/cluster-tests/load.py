@@ -31,3 +31,16 @@ def assert_advances(*names):
         before = int(eventually(lambda name=name: sh(name, "cat /cache/key")))
         eventually(lambda name=name, before=before: int(sh(name, "cat /cache/key")) > before + 10)
         assert kubectl("logs", name) == ""
+
+
+def assert_keeps_volumes(*names):
+    """All mounts of the writers work. Calls may have missed while a store was being opened, but none met a dead mount."""
+
+    def has_ten_good_rounds(name):
+        failures, before = kubectl("logs", name), int(sh(name, "cat /cache/key"))
+        assert "not connected" not in failures and "Input/output" not in failures, failures[:2000]
+        eventually(lambda: int(sh(name, "cat /cache/key")) > before + 10)
+        return kubectl("logs", name) == failures
+
+    for name in names:
+        eventually(lambda name=name: has_ten_good_rounds(name))

@@ -100,8 +100,10 @@ def test_a_mounted_drive_may_come_late_and_keeps_its_other_files(device):
 
 
 def apply_todays_manifests():
-    """As docs/containers.md says."""
+    """As docs/containers.md says, but calls wait for the new daemon."""
     copy = shutil.copytree(MANIFESTS, STATE / "manifests", dirs_exist_ok=True)
+    daemon = copy / "daemonset.yaml"
+    daemon.write_text(daemon.read_text().replace("- --max-wait=1s", ""))
     images = ("fencefs", "fencefs-csi", "csi-node-driver-registrar", "csi-provisioner")
     with (copy / "kustomization.yaml").open("a") as file:
         file.write("images:\n" + "".join(f"  - {{name: {name}, newName: {REGISTRY}/{name}}}\n" for name in images))
@@ -110,7 +112,7 @@ def apply_todays_manifests():
 
 
 def adopt():
-    install("--set=drive.type=manual", "--take-ownership", "--force-conflicts")
+    install("--set=drive.type=manual,daemon.maxWait=none", "--take-ownership", "--force-conflicts")
 
 
 @pytest.mark.parametrize("steps", [[adopt], [apply_todays_manifests, adopt]], ids=["chart", "manifests"])

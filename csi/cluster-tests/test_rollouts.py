@@ -31,7 +31,7 @@ from cluster import (
 )
 from host import run
 from images import CHART_RELEASE, OLD_REGISTRY, load_chart_release, load_own, load_sidecars
-from load import assert_advances, writer
+from load import assert_advances, assert_keeps_volumes, writer
 
 UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30, "m": 1, "": 1000}
 TODAYS_IMAGES = f"--set=image.registry={REGISTRY},image.tag="
@@ -73,7 +73,7 @@ def fill_cluster_of_0_5_0(program="helm"):
 
 def assert_engines_outlast_rollout():
     wait_for_daemon_sets()
-    assert_advances(*NODES)
+    assert_keeps_volumes(*NODES)
     assert_undisturbed()
 
 
@@ -102,6 +102,7 @@ def test_engines_on_full_nodes_outlast_upgrades_and_ten_rollbacks():
         time.sleep(moment)
         helm("rollback", "fencefs")
         assert_engines_outlast_rollout()
+    print("failed calls:", [kubectl("logs", node).count("failed in") for node in NODES])
     uninstall()
 
 

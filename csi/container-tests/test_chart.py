@@ -105,6 +105,12 @@ def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
     assert render(MONITORING, copy) == render(MONITORING)
 
 
+@pytest.mark.parametrize("values", ["image.tag=0.5.0", "daemon.maxWait=none,drive.minFreeInodes=0%"])
+def test_the_options_that_0_5_0_lacks_can_be_left_out(values):
+    arguments = pod_of(render(values), "fencefs")["containers"][0]["args"]
+    assert not [word for word in arguments if word.startswith(("--max-wait", "--min-free-inodes"))]
+
+
 def test_a_subchart_selects_nodes_by_another_label_alone(tmp_path):
     shutil.copytree(CHART, tmp_path / "charts/fencefs", symlinks=True)
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 9.0.0}")
@@ -155,6 +161,7 @@ def test_the_usual_values_reach_the_pods():
     "values",
     [
         "drive.typ=blank",
+        "daemon.maxWait=5",
         "drive.minFreeInodes=100%",
         "rollout.daemons=0",
         "rollout.drivers=150%",

@@ -22,10 +22,10 @@ class Api(BaseHTTPRequestHandler):
         if "watch" in query:
             self.watch(self.server.events if of_volumes else [], int(query["resourceVersion"][0]))
             return
-        metadata = {"resourceVersion": str(len(self.server.events))}
+        # All pages have the version of the first, so that the watch misses no change.
+        at, version = map(int, query.get("continue", [f"0-{len(self.server.events)}"])[0].split("-"))
         volumes = [*self.server.volumes.values()] if of_volumes else []
-        at = int(query.get("continue", [0])[0])
-        metadata |= {"continue": str(at + 1)} if at + 1 < len(volumes) else {}
+        metadata = {"resourceVersion": str(version), "continue": f"{at + 1}-{version}" if at + 1 < len(volumes) else ""}
         kind = "PersistentVolumeList" if of_volumes else "PersistentVolumeClaimList"
         page = {"apiVersion": "v1", "kind": kind, "metadata": metadata, "items": volumes[at : at + 1]}
         status, body = (of_volumes and self.server.fault(self.path)) or (200, page)

@@ -65,6 +65,7 @@ spec:
             - --foreground
             - --preset=engines
             - --take-over
+            - --max-wait=1s
             # For a disk that kubelet uses too: it evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space.
             # On a drive of its own, delete these three lines.
             - --size=80%

@@ -93,6 +93,9 @@ daemon:
   # Requests of the daemon's own pod. Without `cpu`, the daemon has the lowest weight while all cores are busy.
   # An upgrade preempts another pod on each node that has less than these requests left.
   ownRequests: {}
+  # How long calls wait while the store is being opened, after a crash or in an upgrade (--max-wait).
+  # After that, lookups miss and puts fail until it is open. With `none`, calls wait for as long as it takes.
+  maxWait: 1s
   # Further command-line options for `fencefs mount`.
   extraArgs: []
 

@@ -55,6 +55,10 @@ spec:
             - --foreground
             - --preset=engines
             - --take-over
+            {{- $maxWait := .Values.daemon.maxWait | default "1s" }}
+            {{- if not (or $hasOldImages (eq $maxWait "none")) }}
+            - --max-wait={{ $maxWait }}
+            {{- end }}
             {{- /* kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space, and 5 % of free inodes. */}}
             {{- $mayBeKubelets := has $drive.type (list "kubelet" "manual") }}
             {{- with $drive.size | default (ternary "80%" "" $mayBeKubelets) }}
