@@ -137,6 +137,17 @@ fn a_drive_that_hangs_in_the_scan_holds_up_no_later_call() {
 }
 
 #[test]
+fn a_listing_goes_on_after_a_reload_in_which_the_stand_in_served() {
+    with_slow_store(
+        r#"start; becomes ready; (cd $M; seq -f %0100g 1000 | xargs touch); mkfifo go
+           python3 -c "import os
+names = os.scandir('$M'); next(names); print(flush=True); open('go').read(); assert len(list(names)) == 999" >&5 & lister=$!
+           read -rt 30 -u 5; hold; start --reload & reload=$!; becomes opening; echo > go
+           release; wait $lister; wait $reload; $F umount $R"#,
+    );
+}
+
+#[test]
 fn a_storm_finds_no_outdated_byte_through_a_hundred_changes() {
     let storm = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/host/stand_in_storm.py");
     with_slow_store(&format!(

@@ -171,7 +171,10 @@ fn can_mount() -> Finding {
 /// The status, and the JSON that the daemon sent.
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let (at, store) = (mount.mountpoint.display(), mount.source.display());
-    let answer = ask::<String>(Task::Status, &mount.mountpoint, WAIT).map_err(|_| {
+    let answer = ask::<String>(Task::Status, &mount.mountpoint, WAIT).map_err(|e| {
+        if super::shared::patience::names_long_work(&e) {
+            return problem(e.to_string(), "wait; with --max-wait, engines would get misses meanwhile");
+        }
         problem(
             format!("the daemon of {at} did not answer within {WAIT:?}"),
             format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),

@@ -28,6 +28,7 @@ const PROGRESS_POLL: Duration = Duration::from_millis(250);
 
 /// How long the relay may take to let go of the mount once nobody asks any more.
 const END_WAIT: Duration = Duration::from_secs(1);
+const LONG_WORK: &str = "the store's scan or hand-over";
 
 /// What a relay does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -100,7 +101,7 @@ impl StoreWork {
 
     fn show(&mut self) {
         if let Some((phase, count)) = &self.last {
-            let work = format!("waiting for the store's scan or hand-over; {phase}");
+            let work = format!("waiting for {LONG_WORK}; {phase}");
             self.shown.get_or_insert_with(Progress::new).update(&work, *count);
         }
     }
@@ -109,12 +110,17 @@ impl StoreWork {
     fn unfinished(&self, limit: Duration, place: &Path) -> Option<Error> {
         let (phase, count) = self.last.as_ref()?;
         let sentence = format!(
-            "{}: the daemon did not answer within {limit:?}, because it is in the store's scan or hand-over \
+            "{}: the daemon did not answer within {limit:?}, because it is in {LONG_WORK} \
              ({phase}: {count} so far); if that count stays the same, check the disk",
             place.display()
         );
         Some(Error::new(Kind::NoAnswer, sentence))
     }
+}
+
+/// Whether a wait has ended because the daemon is opening or closing its store.
+pub(in crate::cli) fn names_long_work(error: &Error) -> bool {
+    error.to_string().contains(LONG_WORK)
 }
 
 impl Drop for Relay {

@@ -60,7 +60,9 @@ impl Inodes {
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
         let inherited = InheritedInodes::read(store, top, &text, make_missing);
         drop(text);
-        let cookies = inherited.cookies.filter(|_| store.keeps_cookies()).unwrap_or(incarnation);
+        // An interim daemon lists nothing, so a listing that has begun goes on under the next daemon.
+        let keeps_cookies = store.keeps_cookies() || store.opening_store().is_some();
+        let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
         let highest_slot = AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 });
         let journal = Some(Mutex::new(Journal::new(file)));
         let inodes =

@@ -37,7 +37,8 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<(
     let mut first: Vec<u64> = fs.inodes.inherited().numbers().collect();
     let rest = first.split_off(done_at_start().min(first.len()));
     fs.cache.forget_first_inherited(&invalidator, first);
-    if rest.is_empty() {
+    // An interim daemon leaves the rest to the next one, and the processors to the opening of the store.
+    if rest.is_empty() || fs.opening.is_some() {
         return Ok(());
     }
     fs.cache.has_inherited_listings.store(true, Ordering::Release);
