@@ -249,3 +249,16 @@ def test_sglang_stores_a_retained_start_again_but_no_page_that_it_is_still_copyi
     engine.write_backup_storage(3)
     engine.close()
     assert [minutes(path) > 0 for path in mount.tenant.glob("*/[!.]*")] == [True] * 3 and engine.cache.stats()["put"]["keys"] == 3
+
+
+def test_a_request_that_sglang_aborts_after_its_lookup_has_its_whole_retention(mounts):
+    mount = mounts()
+    engine = SglangWithTree(mount, max_retain_seconds=36000)
+    engine.serve([], ["a"])
+    for seconds in (24000, 36000):
+        hints = Record(actions=[Record(action_type="fencefs", payload={"retain_seconds": seconds})])
+        assert engine.backend.batch_exists(["a"], Record(prefix_keys=[], extra_info={"kv_hints": hints})) == 1
+        engine.on_release(Record(last_node=1, kv_hints=hints), checkpointed=False)
+    engine.cache.drain()
+    engine.close()
+    assert minutes(*mount.tenant.glob("*/a")) > 500
