@@ -133,6 +133,16 @@ def test_no_pod_that_may_preempt_requests_anything():
     assert rendered["PriorityClass", reservation["priorityClassName"]]["preemptionPolicy"] == "Never"
 
 
+def test_a_limit_without_a_request_is_reserved():
+    values = ["requests.memory=null", "requests.cpu=0", "limits.memory=8Gi", "limits.cpu=2"]
+    rendered = render(",".join(f"daemon.resources.{value}" for value in values))
+    assert pod_of(rendered, "fencefs-reservation")["containers"][0]["resources"] == {"requests": {"cpu": 0, "memory": "8Gi"}}
+
+
+def test_an_unused_monitoring_label_may_have_any_name():
+    assert render("monitoring.labels.Team/name=mine") == render("erase=false")
+
+
 def test_the_usual_values_reach_the_pods():
     images = ["image.daemon", "image.driver", "sidecars.registrar", "sidecars.provisioner"]
     digests = [f"sha256:{number:064}" for number in range(4)]

@@ -1,5 +1,9 @@
 {{- if not .Values.erase }}
 {{- $requests := include "fencefs.withoutNulls" (.Values.daemon.resources).requests | fromJson }}
+{{- /* As in Kubernetes, a limit without a request is also the request. */}}
+{{- range $name, $limit := include "fencefs.withoutNulls" (.Values.daemon.resources).limits | fromJson }}
+{{- if not (hasKey $requests $name) }}{{ $_ := set $requests $name $limit }}{{ end }}
+{{- end }}
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
