@@ -172,6 +172,8 @@ def test_the_usual_values_reach_the_pods():
     [
         "drive.typ=blank",
         "daemon.maxWait=5",
+        "daemon.ownRequests.memroy=1Gi",
+        "binder.resources.limits.cpus=1",
         "drive.minFreeInodes=100%",
         "rollout.daemons=0",
         "rollout.drivers=150%",

@@ -5,6 +5,19 @@
 {{- if (.Values.podLabels).app }}
 {{- fail "podLabels.app is refused, because the chart selects its pods by that label" }}
 {{- end }}
+{{- $quantities := dict "daemon.ownRequests" .Values.daemon.ownRequests }}
+{{- range $part := list "driver" "sidecars" "binder" }}
+{{- range $kind, $given := (index $.Values $part | default dict).resources }}
+{{- $_ := set $quantities (printf "%s.resources.%s" $part $kind) $given }}
+{{- end }}
+{{- end }}
+{{- range $field, $given := $quantities }}
+{{- range $name, $_ := include "fencefs.withoutNulls" $given | fromJson }}
+{{- if not (regexMatch "^(cpu|memory|ephemeral-storage|hugepages-.+|.+/.+)$" $name) }}
+{{- fail (printf "%s.%s is not the name of a resource, such as cpu or memory" $field $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $drive := .Values.drive }}
 {{- if and (eq $drive.type "blank") (not $drive.devices) }}
 {{- fail "drive.devices is empty: the drive.type blank needs at least one device" }}
