@@ -68,7 +68,21 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
+    /// Waits for a store that is being opened.
     pub(crate) fn open(path: &Path) -> Result<Self> {
+        Self::open_at_once(path)?.wait_for_store()
+    }
+
+    /// Replaces a stand-in's status, whose sizes say nothing of the store that is being opened.
+    pub(crate) fn wait_for_store(mut self) -> Result<Self> {
+        if self.status.state == "opening" {
+            self.status = send(&self.root, "status")?.reply()?;
+        }
+        Ok(self)
+    }
+
+    /// Opens the mount, even if a stand-in serves it.
+    pub(crate) fn open_at_once(path: &Path) -> Result<Self> {
         let at = path.display();
         let absent = || {
             Status::unavailable(format!(
@@ -97,7 +111,7 @@ impl Cache {
 
     /// The space that a new tenant can get by evicting others.
     pub(crate) fn unreserved_bytes(&self) -> u64 {
-        if self.status.missing_drive.is_some() || self.status.state == "opening" {
+        if self.status.missing_drive.is_some() {
             return 0;
         }
         let reserves = self.status.tenants.iter().filter_map(Tenant::reserved_bytes);

@@ -46,7 +46,10 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
     }
 
     let _lock = driver.locks.try_lock(&id)?;
-    let cache = Cache::open(&driver.mountpoint)?;
+    let mut cache = Cache::open_at_once(&driver.mountpoint)?;
+    if cache.tenant(&id).is_none_or(|tenant| tenant.quota_bytes.is_none()) {
+        cache = cache.wait_for_store()?;
+    }
     if is_published(&cache, &id, &target, &access)? {
         return Ok(());
     }

@@ -54,9 +54,9 @@ fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
 
 fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {
     // Without the lock first: a call for this volume must not be refused while the daemon hangs.
-    drop(Cache::open(&driver.mountpoint)?);
+    drop(Cache::open_at_once(&driver.mountpoint)?);
     let _lock = driver.locks.try_lock(id)?;
-    let cache = Cache::open(&driver.mountpoint)?;
+    let cache = Cache::open_at_once(&driver.mountpoint)?;
     // The target may have been unpublished before the lock was taken.
     if let Some(dead) = MountTable::read()?.at(target)
         && dead.is_of(id.as_str())

@@ -45,6 +45,12 @@ impl StandInDir {
         rustix::fs::open(format!("/proc/{pid}/fd/{number}"), FLAGS, Mode::empty()).ok().map(StandInDir)
     }
 
+    /// Renames it, so that no process takes a descriptor that is still open for that of a stand-in.
+    pub(crate) fn retire(&self) -> Result<()> {
+        let renamed = rustix::fs::renameat(&self.0, format!("..{PATH}"), &self.0, "../retired");
+        renamed.map_err(|e| Error::os("cannot retire the stand-in", e))
+    }
+
     /// A path that leads there from this process, for as long as `self` lives.
     pub(crate) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()

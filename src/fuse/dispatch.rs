@@ -151,6 +151,7 @@ impl InHand<'_> {
         run: fn(&Fs, Caller, &RequestName) -> Result<()>,
     ) {
         let locked = self.locker(req, [name.parent; 2]);
+        let Some(reply) = self.screen_unlink(locked.who, &name, reply) else { return };
         self.note_writer(locked.who, &name);
         let plan = self.plan_names(locked, &[&name]);
         self.schedule_locked(locked, None, plan, reply, move |fs, _| run(fs, locked.who, &name), send);
@@ -269,6 +270,7 @@ impl Filesystem for Dispatcher {
         if let Some(socket) = fs.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, NewEntry::Node, NewMode { mode, umask }, reply);
     }
@@ -284,6 +286,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin(Operation::Mkdir);
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
     }
@@ -310,6 +313,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Other);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, link, NewMode { mode: 0o777, umask: 0 }, reply);
     }
@@ -329,7 +333,7 @@ impl Filesystem for Dispatcher {
         let moves_directory = || {
             fs.names_directory(parent, name.as_bytes()) || fs.names_directory(newparent, newname.as_bytes())
         };
-        waits_for_store!(fs, req, reply, if moves_directory());
+        waits_for_store!(fs, req, reply, if moves_directory() || fs.never_evicts_at(parent));
         let locked = fs.locker(req, [parent, newparent]);
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
@@ -395,6 +399,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let fs = self.begin(Operation::Create);
+        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         fs.note_new_name(locked.who, &name, how);

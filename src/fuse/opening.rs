@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use fuser::{Errno, INodeNo};
+use fuser::{Errno, INodeNo, ReplyEmpty};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -97,6 +97,24 @@ impl Fs {
             Verdict::Wait => fs.held.hold(who.tid, move |errno| fail(reply, errno)),
             Verdict::Fail(errno) => fail(reply, errno),
         });
+    }
+
+    /// Returns the reply of an UNLINK that the stand-in may serve. The last daemon may have answered the call's LOOKUP.
+    pub(super) fn screen_unlink(
+        &self,
+        who: Caller,
+        name: &RequestName,
+        reply: ReplyEmpty,
+    ) -> Option<ReplyEmpty> {
+        let Some(opening) = self.opening.as_ref().filter(|_| self.may_name_key(name)) else {
+            return Some(reply);
+        };
+        match self.judge_unlink(opening, who, name) {
+            Verdict::Serve => return Some(reply),
+            Verdict::Wait => self.held.hold(who.tid, move |errno| reply.error(errno)),
+            Verdict::Fail(errno) => reply.error(errno),
+        }
+        None
     }
 
     fn judge_walk(&self, who: Caller, name: Option<&RequestName>) -> Verdict {

@@ -98,6 +98,8 @@ impl StandIn {
 /// Gives the real store what programs have made in the stand-in `dir`, which began with `outline`.
 pub(super) fn take_over(store: &Arc<Store>, dir: StandInDir, outline: &Outline) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
+    // Its files are outdated once the store serves, so it must never serve again.
+    dir.retire()?;
     let stand_in = match StandIn::open(dir, false) {
         Ok(stand_in) => stand_in,
         Err(e) => {
