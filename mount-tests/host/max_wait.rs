@@ -148,6 +148,17 @@ names = os.scandir('$M'); next(names); print(flush=True); open('go').read(); ass
 }
 
 #[test]
+fn an_unlink_waits_whose_lookup_the_last_daemon_has_answered() {
+    with_slow_store(
+        r#"start; becomes ready; echo old > $M/key; start --reload; stat $M/key $M/key; daemon=$(cat $S/lock); kill -STOP $daemon
+           timeout 60 sh -c "while grep -h ^State /proc/$daemon/task/*/status | grep -qv stopped; do sleep 0.02; done"
+           unlink $M/key & unlinker=$!
+           timeout 60 sh -c "until grep -qE 'request_wait|fuse_' /proc/$unlinker/wchan; do sleep 0.02; done"
+           crash; release; wait $unlinker; [ ! -e $M/key ]; $F umount $R"#,
+    );
+}
+
+#[test]
 fn a_storm_finds_no_outdated_byte_through_a_hundred_changes() {
     let storm = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/host/stand_in_storm.py");
     with_slow_store(&format!(
