@@ -21,6 +21,7 @@ missing_packages() {
         need setfattr attr
         need fusermount3 fuse3
         need chattr e2fsprogs
+        need pgrep procps
         need mkfs.btrfs btrfs-progs
         need mkfs.xfs xfsprogs
         need tar tar
