@@ -69,7 +69,8 @@ pub(in crate::cli) struct MountArgs {
     #[arg(short, long)]
     pub(in crate::cli) foreground: bool,
     /// Give options in the form that fstab uses. The list takes any long option of this command without its
-    /// leading dashes, and general mount options such as ro, noexec and noatime
+    /// leading dashes, and general mount options such as ro, noexec and noatime. An option that is written as
+    /// x-fencefs.NAME is ignored by 0.5.0, and by any version that lacks it
     #[arg(short = 'o', long = "options", value_name = "OPT,OPT...")]
     options: Vec<String>,
     /// Run a supervisor process that restarts the daemon if it dies, without unmounting. Programs that use

@@ -2,6 +2,9 @@
 //!
 //! A name of a long option of `mount` becomes that option and goes through the same parser; what the kernel interprets
 //! is passed on; what mount(8) and systemd keep for themselves is ignored; anything else is a usage error.
+//!
+//! `x-fencefs.NAME` is the option NAME in a version that has it. Every other version ignores it, as 0.5.0 ignores
+//! all of `x-*`. So the Helm chart needs only one command line for the images of all versions.
 
 use std::ffi::OsString;
 
@@ -88,7 +91,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
             None => (option.as_str(), None),
         };
         let name = name.trim().to_ascii_lowercase();
-        let long = name.replace('_', "-");
+        let long = name.strip_prefix("x-fencefs.").unwrap_or(&name).replace('_', "-");
         let long = if long == "x-mount.mkdir" { "make-mountpoint".to_owned() } else { long };
         let is_in = |words: &str| words.split(' ').any(|word| word == name);
         let kernel = KERNEL.iter().find(|(kernel, _)| *kernel == name && value.is_none());
@@ -216,6 +219,12 @@ mod tests {
         assert_eq!(expanded("ro,noexec,exec,nosuid,ro").unwrap().kernel_options, ["exec", "nosuid", "ro"]);
         assert_eq!(expanded("ro,rw").unwrap(), Expanded::default());
         assert_eq!(expanded("sync,async,rw,nofail,x-a=b").unwrap(), Expanded::default());
+    }
+
+    #[test]
+    fn a_prefixed_option_counts_only_if_this_version_has_it() {
+        let e = expanded("x-fencefs.max-wait=1s,x-fencefs.of-a-later-release=1").unwrap();
+        assert_eq!(e.long_options, ["--max-wait=1s"]);
     }
 
     #[test]
