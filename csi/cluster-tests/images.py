@@ -12,7 +12,7 @@ from pods import Podman, pod_spec
 
 RELEASE = Path(os.environ["FENCEFS_TEST_RELEASE"])
 CHART_RELEASE = Path(os.environ["FENCEFS_TEST_CHART_RELEASE"])
-OLD_REGISTRY = f"{REGISTRY}/old"
+OLD_TAG = "mirrored"
 # Each image's program, and its option of scripts/image.
 BUILDS = {"fencefs": ["fencefs"], "fencefs-csi": ["fencefs-csi", "--csi"], "fencefs-adapters": ["fencefs-csi", "--adapters"]}
 
@@ -44,9 +44,9 @@ def load_release():
 
 
 def load_chart_release():
-    """The images of 0.5.0."""
+    """The images of 0.5.0, under a tag that does not tell their version."""
     for program in ("fencefs", "fencefs-csi"):
-        cluster("image", f"{OLD_REGISTRY}/{program}:0.5.0", CHART_RELEASE / program)
+        cluster("image", f"{REGISTRY}/{program}:{OLD_TAG}", CHART_RELEASE / program)
 
 
 def load_vllm():

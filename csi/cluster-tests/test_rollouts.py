@@ -25,16 +25,17 @@ from cluster import (
     restart,
     shared_claim,
     start,
+    status,
     uninstall,
     upgrade,
     wait_for_daemon_sets,
 )
 from host import run
-from images import CHART_RELEASE, OLD_REGISTRY, load_chart_release, load_own, load_sidecars
+from images import CHART_RELEASE, OLD_TAG, load_chart_release, load_own, load_sidecars
 from load import assert_advances, assert_keeps_volumes, writer
 
 UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30, "m": 1, "": 1000}
-TODAYS_IMAGES = f"--set=image.registry={REGISTRY},image.tag="
+TODAYS_IMAGES = "--set=image.tag="
 
 
 def amount(quantity):
@@ -63,7 +64,7 @@ def fill_cluster_of_0_5_0(program="helm"):
     """Installs 0.5.0 with a label of the user's own, as its manual advises, and starts an engine on each node."""
     load_chart_release()
     kubectl("label", "nodes", *NODES, "fencefs=yes", "pool=gpu")
-    values = f"image.registry={OLD_REGISTRY},sidecars.registry={REGISTRY},nodeSelector.pool=gpu,nodeSelector.fencefs=null"
+    values = f"image.registry={REGISTRY},image.tag={OLD_TAG},sidecars.registry={REGISTRY},nodeSelector.pool=gpu,nodeSelector.fencefs=null"
     options = ["--create-namespace", f"--set={values}", "--set=driver.extraArgs={--claim-check-interval=3}"]
     helm("install", "fencefs", CHART_RELEASE / "packaging/helm/fencefs", *options, program=program)
     wait_for_daemon_sets()
@@ -82,6 +83,10 @@ def replace_daemons(*command, program="helm"):
     helm(*command, "--wait", WAIT, program=program)
     assert_engines_outlast_rollout()
     assert all(daemon_pid(node) != daemon for node, daemon in zip(NODES, daemons, strict=True))
+
+
+def reservations():
+    return kubectl("-n", "fencefs", "get", "pods", "--selector=app=fencefs-reservation", "--output=name")
 
 
 def test_engines_on_full_nodes_outlast_upgrades_and_ten_rollbacks():
@@ -108,8 +113,11 @@ def test_engines_on_full_nodes_outlast_upgrades_and_ten_rollbacks():
 
 def test_helm_3_upgrades_the_chart_then_the_images_and_returns_to_0_5_0():
     fill_cluster_of_0_5_0(HELM_3)
-    for values in ("--set=image.tag=0.5.0", TODAYS_IMAGES):
-        replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", values, program=HELM_3)
+    replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", program=HELM_3)
+    before = reservations()
+    replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", TODAYS_IMAGES, program=HELM_3)
+    assert reservations() == before
+    assert {"--max-wait=1s", "--min-free-inodes=10%", "--metrics-listen=[::]:9469"} <= set(status()["options"])
     replace_daemons("rollback", "fencefs", "1", program=HELM_3)
     upgrade(TODAYS_IMAGES)
     assert_engines_outlast_rollout()

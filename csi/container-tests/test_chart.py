@@ -15,6 +15,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("helm"), reason="needs helm, wh
 
 CHART = TOP / "packaging/helm/fencefs"
 NOTHING = {"cpu": "0", "memory": "0"}
+INODES = "--options=x-fencefs.min-free-inodes"
 MONITORING = "monitoring.podMonitor=true,monitoring.alerts=true,monitoring.dashboard=true,monitoring.labels.release=mine"
 
 
@@ -41,7 +42,7 @@ def test_the_manifests_are_what_the_chart_renders():
 @pytest.mark.parametrize(
     ("values", "path", "sizes", "prepared"),
     [
-        ("kubeletDir=/data/kubelet/", "/data/kubelet/fencefs", ["--size=80%", "--min-free=20%", "--min-free-inodes=10%"], None),
+        ("kubeletDir=/data/kubelet/", "/data/kubelet/fencefs", ["--size=80%", "--min-free=20%", f"{INODES}=10%"], None),
         ("drive.type=mounted,drive.path=/mnt/nvme,drive.size=1Ti", "/mnt/nvme", ["--size=1Ti"], []),
         ("drive.type=blank,drive.devices={/dev/a,/dev/b}", "/var/lib/fencefs", [], ["--device=/dev/a", "--device=/dev/b"]),
     ],
@@ -56,12 +57,12 @@ def test_each_kind_of_drive_gets_its_path_sizes_and_preparation(values, path, si
     for pod in (daemon, driver):
         assert [volume["hostPath"]["path"] for volume in pod["volumes"] if volume["name"] == "fencefs"] == [parent]
         assert pod["containers"][0]["image"].startswith("mine:5000/team/fencefs") and pod["imagePullSecrets"] == [{"name": "pull"}]
-    assert [word for word in daemon["containers"][0]["args"] if word.startswith(("--size", "--min-free"))] == sizes
+    assert [word for word in daemon["containers"][0]["args"] if word.startswith(("--size", "--min-free", INODES))] == sizes
     drive = [path] if prepared is None else [*prepared, f"--mount-parent={parent}", path]
     preparing = [container["args"] for container in daemon.get("initContainers", []) + daemon["containers"][1:]]
     assert preparing == ([] if prepared is None else [["prepare-node", option, *drive] for option in ("--may-fail", "--stay")])
     assert ("--serve-without-drive" in daemon["containers"][0]["args"]) == (prepared is not None)
-    assert list(erasing) == [("ResourceQuota", "critical-pods"), ("DaemonSet", "fencefs-erase")]
+    assert [name for _, name in erasing] == ["fencefs", "critical-pods", "fencefs-erase", "fencefs-erase-check"]
     assert pod_of(erasing, "fencefs-erase")["initContainers"][0]["args"] == ["erase-node", *drive]
     assert ("/var/lib/kubelet" in json.dumps(driver)) == ("kubeletDir" not in values)
 
@@ -105,10 +106,17 @@ def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
     assert render(MONITORING, copy) == render(MONITORING)
 
 
-@pytest.mark.parametrize("values", ["image.tag=0.5.0", "daemon.maxWait=none,drive.minFreeInodes=0%"])
-def test_the_options_that_0_5_0_lacks_can_be_left_out(values):
-    arguments = pod_of(render(values), "fencefs")["containers"][0]["args"]
-    assert not [word for word in arguments if word.startswith(("--max-wait", "--min-free-inodes"))]
+def test_the_wait_and_the_inodes_can_be_left_unbounded():
+    arguments = pod_of(render("daemon.maxWait=none,drive.minFreeInodes=0%"), "fencefs")["containers"][0]["args"]
+    assert not re.search("max-wait|min-free-inodes", str(arguments))
+
+
+def test_a_tag_changes_only_the_images():
+    assert str(render("image.tag=mine")).replace(":mine", ":0.5.0") == str(render("image.tag=0.5.0"))
+
+
+def test_a_request_may_equal_its_limit_in_another_unit():
+    render("daemon.resources.limits.memory=4294967296,daemon.resources.limits.cpu=0.7,daemon.ownRequests.cpu=700m")
 
 
 def test_a_subchart_selects_nodes_by_another_label_alone(tmp_path):
@@ -123,7 +131,7 @@ def test_a_subchart_selects_nodes_by_another_label_alone(tmp_path):
 def test_no_pod_that_may_preempt_requests_anything():
     values = "drive.type=mounted,daemon.resources.limits.memory=8Gi,driver.resources.limits.cpu=1"
     rendered = render(values) | render(f"{values},erase=true")
-    for name in ("fencefs", "fencefs-csi", "fencefs-erase"):
+    for name in ("fencefs", "fencefs-csi", "fencefs-erase", "fencefs-erase-check"):
         pod = pod_of(rendered, name)
         assert pod["priorityClassName"] == "system-node-critical"
         assert all(container["resources"]["requests"] == NOTHING for container in pod["containers"] + pod.get("initContainers", []))
@@ -180,7 +188,9 @@ def test_the_usual_values_reach_the_pods():
         "image.daemonDigest=abc",
         "podLabels.app=mine",
         "affinity.nodeAffinity.required=gpu",
-        "image.tag=0.5.0,sharedOnly=true",
+        "daemon.resources.requests.memroy=1Gi",
+        "daemon.resources.limits.memory=4G",
+        "daemon.resources.limits.cpu=1,daemon.ownRequests.cpu=1001m",
         "drive.type=nvme",
         "drive.size=100",
         "drive.size=0%",

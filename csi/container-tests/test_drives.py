@@ -135,3 +135,22 @@ def test_a_device_is_erased_although_a_container_has_a_copy_of_its_mount(on_node
         mkfifo started; unshare --mount sh -c 'echo >started; exec sleep 600' >/dev/null 2>&1 & read -r <started
         $CSI erase-node $D --device $A; is_blank $A
     """)
+
+
+def test_the_check_waits_for_each_drive_that_the_driver_has_had(on_node):
+    on_node("""
+        K=$PWD/kubelet; mkfifo log
+        refuses kubeletDir await-erased $K
+        mkdir -p $K/pods $K/plugins/csi.fencefs; mount -t tmpfs none /run; ln -s $K/plugins/csi.fencefs /run/csi
+        $CSI prepare-node $D --device $A; mkdir $D/store; touch $D/store/lock
+        for drive in blank:$D manual:$PWD/other; do
+            FENCEFS_CSI_DRIVE=$drive $CSI --endpoint /run/csi/socket --mount /unused 2>log &
+            grep -q serving log; kill $!; wait
+        done
+        FENCEFS_CSI_COMMAND="await-erased $K manual:$PWD/wrong" $CSI --version 2>log & exec 3<log
+        read -r line <&3; [[ $line == *"drive.type=blank, drive.path=$D "* ]]
+        umount -l $D; read -r line <&3; [[ $line == *"no drive is mounted at $D"* ]]
+        kill $!; wait
+        $CSI erase-node $D --device $A; $CSI await-erased $K blank:$D; [ ! -e /run/csi/drives ]
+        $CSI await-erased $K blank:$D
+    """)

@@ -17,6 +17,7 @@ use crate::api::Kubernetes;
 use crate::binder::Binder;
 use crate::driver::{Bell, Driver, VolumeLocks};
 use crate::error::{LastingFailures, Result, missing, os_error};
+use crate::leftovers::{self, ChartDrive};
 use crate::shared::SharedClaims;
 use crate::{adapters, drive, mount_table, parameters, repair, server};
 
@@ -52,6 +53,15 @@ enum Command {
     },
     /// Delete the store in the node's DIRECTORY once its daemon has exited, and make the devices blank again
     EraseNode(NodeDrive),
+    /// Wait until the node has no store on the given drives, nor on any that its driver has noted
+    AwaitErased {
+        /// The directory that kubelet uses on the node
+        #[arg(value_parser = parse_absolute)]
+        kubelet_directory: PathBuf,
+        /// The chart's drive.type and drive.path
+        #[arg(value_name = "TYPE:PATH")]
+        drives: Vec<ChartDrive>,
+    },
     /// Create, enlarge and delete the PersistentVolumes of shared claims. This needs no mount, so it can run on
     /// any node
     BindClaims {
@@ -152,6 +162,18 @@ struct Serve {
     /// account]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
+    /// The chart's drive.type and drive.path. The driver notes them beside its socket, for await-erased
+    #[arg(long, env = "FENCEFS_CSI_DRIVE", value_name = "TYPE:PATH")]
+    drive: Option<ChartDrive>,
+}
+
+/// The words of `FENCEFS_CSI_COMMAND` replace the arguments. The chart gives the commands that 0.5.0 lacks in
+/// this way, beside arguments with which 0.5.0 does nothing, since it cannot know an image's version.
+fn parse_command_line() -> CommandLine {
+    match std::env::var("FENCEFS_CSI_COMMAND") {
+        Ok(words) => CommandLine::parse_from(["fencefs-csi"].into_iter().chain(words.split_whitespace())),
+        Err(_) => CommandLine::parse(),
+    }
 }
 
 fn parse_absolute(text: &str) -> std::result::Result<PathBuf, &'static str> {
@@ -177,7 +199,7 @@ fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
 
 /// Runs the driver until SIGTERM or SIGINT. Published volumes stay mounted.
 pub fn run() -> ExitCode {
-    let args = CommandLine::parse();
+    let args = parse_command_line();
     env_logger::Builder::new()
         .filter_module(env!("CARGO_CRATE_NAME"), args.log_level)
         .format_target(false)
@@ -185,6 +207,9 @@ pub fn run() -> ExitCode {
     let done = match args.command {
         Some(Command::PrepareNode { drive, may_fail }) => drive.prepare(may_fail),
         Some(Command::EraseNode(drive)) => drive.erase(),
+        Some(Command::AwaitErased { kubelet_directory, drives }) => {
+            leftovers::await_erased(&kubelet_directory, &drives)
+        }
         Some(Command::BindClaims { driver_name, kubeconfig }) => {
             bind_claims(driver_name, kubeconfig.as_deref())
         }
@@ -244,6 +269,11 @@ fn bind_claims(driver_name: String, kubeconfig: Option<&Path>) -> Result<()> {
 fn start(args: Serve) -> Result<()> {
     // Access to the socket is access to every volume.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    if let Some(drive) = &args.drive
+        && let Err(e) = drive.remember(&args.endpoint)
+    {
+        log::warn!("erasing with a wrong drive.path would go unnoticed: {}", e.message());
+    }
     let mountpoint = std::path::absolute(&args.mount).map_err(|e| os_error("cannot resolve --mount", e))?;
     let driver = Arc::new(Driver {
         name: args.driver_name,

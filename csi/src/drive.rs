@@ -124,7 +124,7 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
 
 /// Fails if the store may be on a drive that is not mounted. `has_own_drive` says that one belongs at
 /// `directory`. Otherwise only the node's fstab can tell.
-fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
+pub(crate) fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
     let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
     let mut expected = Vec::new();
     if has_own_drive {
@@ -138,7 +138,7 @@ fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
         if mounted_at(mountpoint)?.is_none() {
             return Err(Status::failed_precondition(format!(
                 "no drive is mounted at {}, so its store cannot be erased: mount the drive, or take this node \
-                 out of the chart's nodeSelector if the drive is gone for good",
+                 out of the chart's nodeSelector and remove its label csi.fencefs/node if the drive is gone for good",
                 mountpoint.display()
             )));
         }
@@ -146,7 +146,13 @@ fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
     Ok(())
 }
 
-fn enter_node() -> Result<()> {
+/// Whether `directory` has a store, or the rest of one that is being deleted.
+pub(crate) fn has_store(directory: &Path) -> Result<bool> {
+    let lock = directory.join(STORE).join(LOCK);
+    lock.try_exists().map_err(|e| os_error(format!("cannot look for {}", lock.display()), e))
+}
+
+pub(crate) fn enter_node() -> Result<()> {
     File::open("/proc/1/ns/mnt")
         .and_then(|node| Ok(move_into_link_name_space(node.as_fd(), Some(LinkNameSpaceType::Mount))?))
         .map_err(|e| {
@@ -170,7 +176,7 @@ fn names_in(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
     entries.into_iter().flatten().map(|entry| Ok(entry?.file_name())).collect()
 }
 
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),

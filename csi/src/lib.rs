@@ -11,6 +11,7 @@
 //! | `identity`, `controller`, `node`, `repair` | the three CSI services; rebinding after the mount was replaced |
 //! | `binder` | the PersistentVolumes of shared claims, for the whole cluster |
 //! | `shared`, `sub_paths`, `publication` | resizing and clearing shared claims; a pod's `subPath`; making a lost volume again |
+//! | `leftovers` | the stores that erasing has missed |
 //! | `drive`, `adapters` | the commands of the chart's and the engines' init containers |
 //! | `mirror`, `new_volume` | watched copies of Kubernetes objects; the volume for a shared claim |
 //! | `api`, `devices` | the Kubernetes API; blank drives |
@@ -48,6 +49,7 @@ mod driver;
 mod error;
 mod group;
 mod identity;
+mod leftovers;
 mod messages;
 mod mirror;
 mod mount_table;

@@ -69,7 +69,9 @@ spec:
       containers:
         - name: binder
           image: fencefs-csi:0.5.0
-          args: [bind-claims]
+          # The variable replaces these arguments, with which an image of 0.5.0 does nothing.
+          args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
+          env: [{name: FENCEFS_CSI_COMMAND, value: bind-claims}]
           resources: {requests: {cpu: "0", memory: "0"}}
           securityContext:
             runAsUser: 65534

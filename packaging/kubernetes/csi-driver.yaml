@@ -129,6 +129,7 @@ spec:
             - --node-id=$(NODE_NAME)
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: FENCEFS_CSI_DRIVE, value: "manual:/var/lib/fencefs"}
           resources:
             requests: {cpu: "0", memory: "0"}
           securityContext:

@@ -65,16 +65,18 @@ spec:
             - --foreground
             - --preset=engines
             - --take-over
-            - --max-wait=1s
+            # An image that lacks an option ignores it in the form x-fencefs.NAME.
+            - --options=x-fencefs.max-wait=1s
             # For a disk that kubelet uses too: it evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space.
             # On a drive of its own, delete these three lines.
             - --size=80%
             - --min-free=20%
-            - --min-free-inodes=10%
+            - --options=x-fencefs.min-free-inodes=10%
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
-            - --metrics-listen=[::]:9469
+            # Version 0.5.0 keeps the first address, since it fails with the second on a kernel without IPv6.
+            - --options=metrics-listen=0.0.0.0:9469,x-fencefs.metrics-listen=[::]:9469
             - /srv/fencefs/store
             - /srv/fencefs/mnt
           env:

@@ -33,7 +33,9 @@ spec:
       containers:
         - name: reservation
           image: fencefs-csi:0.5.0
-          args: [idle]
+          # The variable replaces these arguments, with which an image of 0.5.0 does nothing.
+          args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
+          env: [{name: FENCEFS_CSI_COMMAND, value: idle}]
           resources:
             requests: {cpu: 250m, memory: 4Gi}
           securityContext:

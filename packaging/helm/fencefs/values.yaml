@@ -4,7 +4,7 @@ image:
   # The registry that holds the images fencefs and fencefs-csi, including any path before the images' names.
   registry: ""
   # The tag of both images. The default is the chart's version.
-  # If the tag is a version before 0.6.0, the chart leaves out what those images do not have.
+  # Images of 0.5.0 work under any tag. They ignore maxWait and minFreeInodes, and lack IPv6 and the binder.
   tag: ""
   # The digest of the image fencefs, as sha256:HEX. It overrides the tag, so change it at each upgrade.
   daemonDigest: ""
@@ -49,7 +49,7 @@ seLinuxOptions: {}
 # The directory that kubelet uses on each node.
 kubeletDir: /var/lib/kubelet
 # If sharedOnly is true, there are only shared claims and inline volumes, and nodes may only read from the API.
-# The chart refuses it while a claim exists that belongs to one node.
+# The chart refuses it while a claim exists that belongs to one node. It needs images newer than 0.5.0.
 sharedOnly: false
 
 rollout:

@@ -19,9 +19,13 @@
 {{- list $name (index . 3) | compact | join "@" | quote -}}
 {{- end }}
 
-{{/* Not empty if image.tag names a version before 0.6.0, which lacks some commands and options. */}}
-{{- define "fencefs.hasOldImages" -}}
-{{ regexFind `^v?0\.[0-5]\.[0-9]+` (.Values.image.tag | default "") }}
+{{/*
+Runs a command of fencefs-csi that 0.5.0 lacks. A tag does not tell an image's version, so every container's
+arguments must suit 0.5.0. It ignores the variable, and idles as a driver that nobody calls.
+*/}}
+{{- define "fencefs.commandOrIdle" -}}
+args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
+env: [{name: FENCEFS_CSI_COMMAND, value: {{ quote . }} }]
 {{- end }}
 
 {{- define "fencefs.daemonImage" -}}
@@ -36,6 +40,10 @@
 {{- define "fencefs.drivePath" -}}
 {{- $usual := ternary (print .Values.kubeletDir "/fencefs") "/var/lib/fencefs" (eq .Values.drive.type "kubelet") -}}
 {{ .Values.drive.path | default $usual | clean }}
+{{- end }}
+
+{{- define "fencefs.drive" -}}
+{{ .Values.drive.type }}:{{ include "fencefs.drivePath" . }}
 {{- end }}
 
 {{/* Not empty if the store has a drive of its own, which can be missing. */}}
@@ -93,6 +101,10 @@ affinity: {{ toJson . }}
 
 {{- define "fencefs.privilegedPod" -}}
 {{ include "fencefs.nodePod" . }}
+{{ include "fencefs.privileges" . }}
+{{- end }}
+
+{{- define "fencefs.privileges" -}}
 priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | quote }}
 {{- with .Values.seLinuxOptions }}
 securityContext:
@@ -124,6 +136,18 @@ missing request from the limit or from a LimitRange. So a request that is not gi
 {{- set $resources "requests" (merge (include "fencefs.withoutNulls" $given.requests | fromJson) $zeros) | toJson }}
 {{- end }}
 
+{{/* A quantity such as 250m or 4Gi, as a plain number. */}}
+{{- define "fencefs.number" -}}
+{{- $factors := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 }}
+{{- $factor := 1 }}
+{{- range list "Ki" "Mi" "Gi" "Ti" "Pi" "Ei" }}
+{{- $factor = mul $factor 1024 }}
+{{- $_ := set $factors . $factor }}
+{{- end }}
+{{- $unit := regexFind "[A-Za-z]+$" (toString .) }}
+{{- mulf (toString . | trimSuffix $unit) (get $factors $unit) }}
+{{- end }}
+
 {{/* A container that works on the node's drive, from a list of the root context, its name and its first arguments. */}}
 {{- define "fencefs.driveContainer" -}}
 {{- $root := index . 0 -}}
@@ -142,6 +166,21 @@ missing request from the limit or from a LimitRange. So a request that is not gi
     - {{ include "fencefs.drivePath" $root | quote }}
   resources: {{ include "fencefs.resources" dict }}
   # `kubectl describe pod` then shows why it refuses.
+  terminationMessagePolicy: FallbackToLogsOnError
+  securityContext:
+    privileged: true
+{{- end }}
+
+{{/* An init container that waits until its node has no store. An image of 0.5.0 only prints its version. */}}
+{{- define "fencefs.awaitErased" -}}
+{{- $kubelet := clean .Values.kubeletDir -}}
+- name: check
+  image: {{ include "fencefs.driverImage" . }}
+  args: [--version]
+  env:
+    - name: FENCEFS_CSI_COMMAND
+      value: {{ printf "await-erased %s %s kubelet:%s/fencefs" $kubelet (include "fencefs.drive" .) $kubelet | quote }}
+  resources: {{ include "fencefs.resources" dict }}
   terminationMessagePolicy: FallbackToLogsOnError
   securityContext:
     privileged: true

@@ -1,4 +1,4 @@
-{{- if not (or .Values.erase (include "fencefs.hasOldImages" .)) }}
+{{- if not .Values.erase }}
 {{- $binder := .Values.binder | default dict }}
 apiVersion: v1
 kind: ServiceAccount
@@ -80,7 +80,12 @@ spec:
       containers:
         - name: binder
           image: {{ include "fencefs.driverImage" . }}
+          {{- if .Values.sharedOnly }}
+          # No node binds claims, so an image without this command must fail.
           args: [bind-claims]
+          {{- else }}
+          {{- include "fencefs.commandOrIdle" "bind-claims" | nindent 10 }}
+          {{- end }}
           resources: {{ include "fencefs.resources" $binder.resources }}
           {{- include "fencefs.unprivileged" . | nindent 10 }}
 {{- end }}

@@ -5,19 +5,39 @@
 {{- if (.Values.podLabels).app }}
 {{- fail "podLabels.app is refused, because the chart selects its pods by that label" }}
 {{- end }}
-{{- $quantities := dict "daemon.ownRequests" .Values.daemon.ownRequests }}
-{{- range $part := list "driver" "sidecars" "binder" }}
-{{- range $kind, $given := (index $.Values $part | default dict).resources }}
-{{- $_ := set $quantities (printf "%s.resources.%s" $part $kind) $given }}
-{{- end }}
-{{- end }}
-{{- range $field, $given := $quantities }}
-{{- range $name, $_ := include "fencefs.withoutNulls" $given | fromJson }}
+
+{{- $classes := dict "priorityClassName" .Values.priorityClassName }}
+{{- if not .Values.erase }}
+{{- $_ := set $classes "reservation.priorityClassName" (.Values.reservation).priorityClassName }}
+{{- $_ := set $classes "binder.priorityClassName" (.Values.binder).priorityClassName }}
+{{- range $part := list "daemon" "driver" "sidecars" "binder" }}
+{{- $values := index $.Values $part | default dict }}
+{{- $limits := include "fencefs.withoutNulls" ($values.resources).limits | fromJson }}
+{{- range $field, $given := dict "resources.limits" $limits "resources.requests" ($values.resources).requests "ownRequests" $values.ownRequests }}
+{{- range $name, $quantity := include "fencefs.withoutNulls" $given | fromJson }}
 {{- if not (regexMatch "^(cpu|memory|ephemeral-storage|hugepages-.+|.+/.+)$" $name) }}
-{{- fail (printf "%s.%s is not the name of a resource, such as cpu or memory" $field $name) }}
+{{- fail (printf "%s.%s.%s is not the name of a resource, such as cpu or memory" $part $field $name) }}
+{{- end }}
+{{- $limit := dig $name $quantity $limits }}
+{{- if gt (include "fencefs.number" $quantity | float64) (include "fencefs.number" $limit | float64) }}
+{{- fail (printf "%s.%s.%s is %v, which is above %s.resources.limits.%s of %v: lower the request, or raise the limit" $part $field $name $quantity $part $name $limit) }}
 {{- end }}
 {{- end }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* A parent chart may bring the class with it. Without a cluster, a lookup finds not even a built-in class. */}}
+{{- if not (contains "/charts/" .Template.BasePath) }}
+{{- range $field, $class := $classes }}
+{{- if and $class (not (has $class (list "fencefs" "system-node-critical"))) }}
+{{- if and (lookup "scheduling.k8s.io/v1" "PriorityClass" "" "system-node-critical") (not (lookup "scheduling.k8s.io/v1" "PriorityClass" "" $class)) }}
+{{- fail (printf "%s is %s, and the cluster has no such PriorityClass: create it first, or correct the name" $field $class) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- $drive := .Values.drive }}
 {{- if and (eq $drive.type "blank") (not $drive.devices) }}
 {{- fail "drive.devices is empty: the drive.type blank needs at least one device" }}
@@ -47,9 +67,6 @@
 {{- end }}
 
 {{- if .Values.sharedOnly }}
-{{- if include "fencefs.hasOldImages" . }}
-{{- fail "sharedOnly needs an image.tag of 0.6.0 or newer" }}
-{{- end }}
 {{- range (lookup "v1" "PersistentVolume" "" "").items }}
 {{- if and (eq (dig "spec" "csi" "driver" "" .) "csi.fencefs") (hasPrefix "csi." (dig "spec" "csi" "volumeHandle" "" .)) }}
 {{- fail (printf "sharedOnly is refused while the PersistentVolume %s belongs to one node, since nothing would delete it: delete its claim first" .metadata.name) }}

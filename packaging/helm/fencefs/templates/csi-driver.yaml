@@ -136,6 +136,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: FENCEFS_CSI_DRIVE, value: {{ include "fencefs.drive" . | quote }} }
           resources: {{ include "fencefs.resources" .Values.driver.resources }}
           securityContext:
             # Required for Bidirectional propagation.

@@ -1,6 +1,5 @@
 {{- $drive := .Values.drive }}
 {{- $hasOwnDrive := include "fencefs.hasOwnDrive" . }}
-{{- $hasOldImages := include "fencefs.hasOldImages" . }}
 # GKE admits pods of this priority class only in a namespace whose quota names it.
 apiVersion: v1
 kind: ResourceQuota
@@ -56,8 +55,9 @@ spec:
             - --preset=engines
             - --take-over
             {{- $maxWait := .Values.daemon.maxWait | default "1s" }}
-            {{- if not (or $hasOldImages (eq $maxWait "none")) }}
-            - --max-wait={{ $maxWait }}
+            {{- if ne $maxWait "none" }}
+            # An image that lacks an option ignores it in the form x-fencefs.NAME.
+            - --options=x-fencefs.max-wait={{ $maxWait }}
             {{- end }}
             {{- /* kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space, and 5 % of free inodes. */}}
             {{- $mayBeKubelets := has $drive.type (list "kubelet" "manual") }}
@@ -68,13 +68,14 @@ spec:
             - --min-free={{ . }}
             {{- end }}
             {{- $inodes := $drive.minFreeInodes | default (ternary "10%" "0%" $mayBeKubelets) }}
-            {{- if not (or $hasOldImages (eq $inodes "0%")) }}
-            - --min-free-inodes={{ $inodes }}
+            {{- if ne $inodes "0%" }}
+            - --options=x-fencefs.min-free-inodes={{ $inodes }}
             {{- end }}
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
-            - --metrics-listen={{ if $hasOldImages }}0.0.0.0{{ else }}[::]{{ end }}:9469
+            # Version 0.5.0 keeps the first address, since it fails with the second on a kernel without IPv6.
+            - --options=metrics-listen=0.0.0.0:9469,x-fencefs.metrics-listen=[::]:9469
             {{- with .Values.etcd.url }}
             - {{ print "--coordinator=" . | quote }}
             {{- end }}

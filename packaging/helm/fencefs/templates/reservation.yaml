@@ -1,9 +1,3 @@
-{{- if not .Values.erase }}
-{{- $requests := include "fencefs.withoutNulls" (.Values.daemon.resources).requests | fromJson }}
-{{- /* As in Kubernetes, a limit without a request is also the request. */}}
-{{- range $name, $limit := include "fencefs.withoutNulls" (.Values.daemon.resources).limits | fromJson }}
-{{- if not (hasKey $requests $name) }}{{ $_ := set $requests $name $limit }}{{ end }}
-{{- end }}
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
@@ -13,6 +7,21 @@ description: Pods of fencefs that wait for room, and preempt nobody.
 # its own requests takes the room of the reservation, and not that of an older engine.
 value: 0
 preemptionPolicy: Never
+{{- if not .Values.erase }}
+{{- $requests := include "fencefs.withoutNulls" (.Values.daemon.resources).requests | fromJson }}
+{{- /* As in Kubernetes, a limit without a request is also the request. */}}
+{{- range $name, $limit := include "fencefs.withoutNulls" (.Values.daemon.resources).limits | fromJson }}
+{{- if not (hasKey $requests $name) }}{{ $_ := set $requests $name $limit }}{{ end }}
+{{- end }}
+{{- /*
+While a pod is replaced, a Pending pod can take its room. So an image that works stays until the registry changes.
+The update strategy OnDelete would make Helm 4's --wait time out.
+*/}}
+{{- $image := include "fencefs.driverImage" . | trimAll `"` }}
+{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace "fencefs-reservation" }}
+{{- $running := (first .spec.template.spec.containers).image }}
+{{- if and .status.numberReady (eq (dir $running) (dir $image)) }}{{ $image = $running }}{{ end }}
+{{- end }}
 {{- with pick $requests "cpu" "memory" "ephemeral-storage" }}
 ---
 # Makes the daemon's requests, once for each node. An upgrade runs two pods of the daemon, but only one daemon.
@@ -36,13 +45,8 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: reservation
-          image: {{ include "fencefs.driverImage" $ }}
-          {{- if include "fencefs.hasOldImages" $ }}
-          # A driver that nobody calls is idle too.
-          args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
-          {{- else }}
-          args: [idle]
-          {{- end }}
+          image: {{ quote $image }}
+          {{- include "fencefs.commandOrIdle" "idle" | nindent 10 }}
           resources:
             requests: {{ toJson . }}
           {{- include "fencefs.unprivileged" $ | nindent 10 }}
