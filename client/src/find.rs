@@ -53,9 +53,14 @@ impl<'a> Finder<'a> {
         self.call(names, 0)
     }
 
+    /// Like [`Finder::find`], and counts a use of each key that the caller may read.
+    pub(crate) fn count_uses<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<Found>> {
+        self.call(names, FLAG_USE)
+    }
+
     /// Counts a use of a key, which needs only read permission.
     pub(crate) fn count_use(&self, name: &str) -> Result<Found> {
-        Ok(self.call([name].into_iter(), FLAG_USE)?.pop().unwrap_or(Err(Errno::NOENT)))
+        Ok(self.count_uses([name].into_iter())?.pop().unwrap_or(Err(Errno::NOENT)))
     }
 
     fn call<'n>(&self, names: impl Iterator<Item = &'n str>, flags: u32) -> Result<Vec<Found>> {

@@ -1,6 +1,7 @@
 //! Counts uses of keys without reading them, and without a hit or a miss in the mount's figures.
 //!
-//! The mount counts a look-up of a missing name as a miss, so only the keys that its ioctl finds are touched by their paths.
+//! The mount's ioctl counts the uses of many keys at once, but postpones no expiry. So keys with a time to live
+//! are touched by their paths, and only if the ioctl finds them, since a look-up of a missing name is a miss.
 
 use std::fs::File;
 use std::io::Result;
@@ -32,10 +33,12 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
             return own.refuse(&keys[0], e);
         }
         let finder = own.health.watch(Call::Metadata, || Finder::open(&own.directory));
-        let found = finder.map(|finder| find_all(&own, finder, &keys)).unwrap_or_default();
+        let counts_uses = finder.as_ref().is_ok_and(|finder| suits_batches(&own, finder, &keys));
+        let found = finder.map(|finder| find_all(&own, finder, &keys, counts_uses)).unwrap_or_default();
         for (place, key) in keys.iter().enumerate().filter(|(_, key)| !key.is_answered()) {
             let result = match found.get(place) {
                 Some(Err(Errno::NOENT)) => Ok(Answer::Absent),
+                Some(Ok(false)) if counts_uses => Ok(Answer::Done),
                 // A new modification time would falsify the value's age, and cost it if the disk then fails a write.
                 Some(Ok(false)) => touch(&own, key, Expiry::Kept),
                 None if own.directory.is_plain() => touch(&own, key, Expiry::Kept),
@@ -47,12 +50,23 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     });
 }
 
+/// Returns whether the ioctl should count the uses. The first keys stand for all: a later key with a time to
+/// live is also touched by its path, and so counts twice.
+fn suits_batches<B>(drive: &Drive, finder: &Finder<'_>, keys: &[Key<B>]) -> bool {
+    if keys.iter().any(|key| drive.damage.has(key.name())) {
+        return false;
+    }
+    let first = drive.health.watch(Call::Metadata, || finder.find(keys.iter().map(Key::name)));
+    first.is_ok_and(|first| first.contains(&Ok(false)) && !first.contains(&Ok(true)))
+}
+
 /// The list ends early if a call fails.
-fn find_all<B>(drive: &Drive, finder: Finder<'_>, keys: &[Key<B>]) -> Vec<Found> {
+fn find_all<B>(drive: &Drive, finder: Finder<'_>, keys: &[Key<B>], counts_uses: bool) -> Vec<Found> {
     let mut found = Vec::new();
     while found.len() < keys.len() {
         let names = keys[found.len()..].iter().map(Key::name);
-        let Ok(more) = drive.health.watch(Call::Metadata, || finder.find(names)) else { break };
+        let call = || if counts_uses { finder.count_uses(names) } else { finder.find(names) };
+        let Ok(more) = drive.health.watch(Call::Metadata, call) else { break };
         found.extend(more);
     }
     found

@@ -1,6 +1,7 @@
 //! What an ioctl for many keys learns of its caller only once. Reading the credentials takes longer than serving a key.
 
 use std::cell::Cell;
+use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
@@ -12,7 +13,7 @@ use crate::store::NodeId;
 /// The caller of one ioctl on a tenant's `by-key`.
 pub(super) struct BatchCaller {
     pub(super) who: Caller,
-    pub(super) credentials: Credentials,
+    pub(super) credentials: Arc<Credentials>,
     tenant: Tenant,
     /// The last directory that the caller was allowed to search.
     entered: Cell<Option<NodeId>>,
@@ -21,7 +22,7 @@ pub(super) struct BatchCaller {
 impl BatchCaller {
     /// Reads the caller's credentials.
     pub(super) fn new(who: Caller, tenant: Tenant) -> BatchCaller {
-        BatchCaller { who, credentials: who.credentials(), tenant, entered: Cell::new(None) }
+        BatchCaller { who, credentials: Arc::new(who.credentials()), tenant, entered: Cell::new(None) }
     }
 }
 

@@ -36,9 +36,13 @@ impl Fs {
         if self.store.has_expired(id) {
             return Err(Error::no_key());
         }
-        let attr = self.attr_of(id, who)?.attr;
+        if !self.store.capacity().is_known_reader(id, &caller.credentials) {
+            let attr = self.attr_of(id, who)?.attr;
+            if is_use {
+                require(&caller.credentials, READ, &attr, self.access_list(who, id)?)?;
+            }
+        }
         if is_use {
-            require(&caller.credentials, READ, &attr, self.access_list(who, id)?)?;
             self.store.mark_used(id, self.opens.processes.opener(who));
         }
         self.store.has_ttl(id)

@@ -11,7 +11,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::schedule::repeat;
 use crate::fuse::virtual_files::VirtualIno;
 use crate::os;
-use crate::os::access::{Credentials, WRITE};
+use crate::os::access::{READ, WRITE};
 use crate::store::NodeId;
 use crate::store::space::retention::UNTIL_XATTR;
 
@@ -74,7 +74,7 @@ impl Fs {
     fn retain_key(&self, caller: &BatchCaller, key: &[u8], seconds: u32) -> Result<()> {
         let who = caller.who;
         let id = self.node_in_batch(caller, key)?;
-        if seconds > 0 && self.prolong_retention(&caller.credentials, id, seconds)? {
+        if seconds > 0 && self.prolong_retention(caller, id, seconds)? {
             return Ok(());
         }
         let attr = self.attr_of(id, who)?.attr;
@@ -82,14 +82,26 @@ impl Fs {
             return Err(Error::no_key());
         }
         require(&caller.credentials, WRITE, &attr, self.access_list(who, id)?)?;
-        self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))
+        self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
+        // The short way notes the caller as a reader. If it fails, the next touch reads the record instead.
+        if seconds > 0 {
+            let _ = self.prolong_retention(caller, id, 0);
+        }
+        Ok(())
     }
 
     /// The short way for a key that is retained already, as most keys of a chat's next turn are. Returns whether
     /// nothing is left to do: a value that is being written under the key's name needs the deadline too.
-    fn prolong_retention(&self, who: &Credentials, id: NodeId, seconds: u32) -> Result<bool> {
+    fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
         let is_plain = || self.written_for(id).is_empty();
-        let may_write = |file: &_, attr| self.may_access(who, id, file, attr, WRITE);
+        let may_write = |file: &_, attr| {
+            if self.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
+                return self.may_access(&caller.credentials, id, file, attr, WRITE);
+            }
+            // A chat's turn also touches its keys, which then needs no second look at their records.
+            self.store.capacity().set_known_reader(id, Some(&caller.credentials));
+            Ok(())
+        };
         Ok(is_plain() && self.store.prolong_retention(id, seconds.into(), may_write)? && is_plain())
     }
 }

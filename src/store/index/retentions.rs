@@ -2,11 +2,13 @@
 //! ends. Other keys cost nothing here.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use hashbrown::HashMap;
 
 use super::tenant_entry::Usage;
 use super::{Index, NodeId};
+use crate::os::access::Credentials;
 use crate::store::evict::Slot;
 use crate::tables::SplitMap;
 
@@ -18,6 +20,8 @@ pub(crate) type Until = u32;
 #[derive(Debug, Default)]
 pub(in crate::store) struct Retentions {
     until: SplitMap<Slot, Until>,
+    /// For some retained keys, a user who is known to have read permission.
+    readers: SplitMap<Slot, Arc<Credentials>>,
     queue: BTreeSet<(Until, Slot)>,
     by_tenant: HashMap<u32, Usage>,
     total: Usage,
@@ -69,6 +73,7 @@ impl Retentions {
     pub(super) fn forget(&mut self, slot: Slot, tenant: u32, bytes: u64) {
         if let Some(until) = self.of(slot) {
             self.until.remove(&slot);
+            self.readers.remove(&slot);
             self.queue.remove(&(until, slot));
             self.count(tenant, Usage { bytes, keys: 1 }, Usage::default());
         }
@@ -84,6 +89,33 @@ impl Index {
     /// When the retention of a linked node ends, if it has one.
     pub(in crate::store) fn retained_until(&self, id: NodeId) -> Option<Until> {
         self.linked(id).ok().and_then(|_| self.retentions.of(id.slot()))
+    }
+
+    /// Moves the deadline of a retained key, which changes no sums. Does nothing for any other node.
+    pub(in crate::store) fn move_retention(&mut self, id: NodeId, until: Until) {
+        if let Some(old) = self.retained_until(id) {
+            self.retentions.queue.remove(&(old, id.slot()));
+            self.retentions.queue.insert((until, id.slot()));
+            self.retentions.until.insert(id.slot(), until);
+        }
+    }
+
+    /// Sets or forgets the user who is known to have read permission for a retained key.
+    pub(in crate::store) fn set_known_reader(&mut self, id: NodeId, who: Option<&Arc<Credentials>>) {
+        if self.retained_until(id).is_none() {
+            return;
+        }
+        if let Some(who) = who {
+            self.retentions.readers.insert(id.slot(), Arc::clone(who));
+        } else {
+            self.retentions.readers.remove(&id.slot());
+        }
+    }
+
+    /// Returns whether a node is a retained key for which `who` is known to have read permission.
+    pub(in crate::store) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
+        self.retentions.readers.get(&id.slot()).is_some_and(|known| **known == *who)
+            && self.linked(id).is_ok()
     }
 
     /// Checks the table's invariant, and returns a sentence if it is violated.

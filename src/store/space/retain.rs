@@ -1,11 +1,13 @@
 //! Gives a value a retention, or ends it. `retention.rs` has the limit, and the format on the disk.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use super::Capacity;
 use super::retention::{seconds_left, until_after};
 use crate::error::{Error, Result};
 use crate::os;
+use crate::os::access::Credentials;
 use crate::store::index::NodeId;
 use crate::store::index::retentions::Until;
 use crate::store::index::tenant_entry::Usage;
@@ -53,10 +55,9 @@ impl Capacity<'_> {
         let mut index = self.index.lock();
         let Some(old) = index.retained_until(id) else { return Ok(false) };
         if old < until {
-            index.set_retained(id, Some(until))?;
+            index.move_retention(id, until);
             drop(index);
-            let undo = |e| self.index.lock().set_retained(id, Some(old)).and(Err(e));
-            self.write_until(file, Some(until)).or_else(undo)?;
+            self.write_until(file, Some(until)).inspect_err(|_| self.index.lock().move_retention(id, old))?;
         }
         Ok(true)
     }
@@ -68,6 +69,23 @@ impl Capacity<'_> {
         }
         self.note_retentions()?;
         self.write_until(file, self.read_until(file)?.max(Some(until_after(seconds))))
+    }
+
+    /// Remembers a user who may read a retained value, or forgets that user when the permissions change.
+    pub(crate) fn set_known_reader(&self, id: NodeId, who: Option<&Arc<Credentials>>) {
+        if self.has_had_retentions() {
+            self.index.lock().set_known_reader(id, who);
+        }
+    }
+
+    /// Returns whether the index alone shows that a value is there, and that `who` may read it.
+    pub(crate) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
+        let health = self.disk.health();
+        if !self.has_had_retentions() || health.is_failed() || health.has_loss() || health.is_damaged(id.0) {
+            return false;
+        }
+        let index = self.index.lock();
+        index.is_known_reader(id, who) && !index.is_hidden(id)
     }
 
     /// The seconds that the retention of a linked value has left, if it has one.
