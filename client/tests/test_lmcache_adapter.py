@@ -204,6 +204,16 @@ def test_losses_are_reported_and_leave_the_usage(mounts, adapters, lose):
     assert adapter.submit_store_task(KEYS[:1], chunks([b"data"])) == [True] and adapter.used_bytes == 4
 
 
+def test_beyond_the_limit_lmcache_forgets_the_least_used_chunk_and_still_finds_it(mounts, adapters):
+    adapter = adapters(mounts().tenant, max_announced_blocks=3)
+    for prompt in (KEYS[:1], KEYS[1:3]):
+        assert all(adapter.submit_store_task(prompt, chunks([b"data"] * len(prompt))))
+    adapter.submit_touch(KEYS[:1])
+    assert adapter.submit_store_task(KEYS[3:], chunks([b"data"])) == [True]
+    assert wait_for(lambda: adapter.lost) == [KEYS[2]] and adapter.used_bytes == 12 and len(adapter._key_sizes) == 3
+    assert adapter.submit_lookup_and_lock_task(KEYS, {}) == [True] * 4
+
+
 def test_only_keys_that_the_request_did_not_move_are_touched(mounts, adapters):
     adapter, touched = adapters(mounts().tenant), []
     (cache,) = adapter.client.caches

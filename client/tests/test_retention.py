@@ -7,7 +7,7 @@ from types import SimpleNamespace as Record
 
 import fencefs
 import pytest
-from fencefs import _vllm_requests
+from fencefs import _retention, _vllm_requests
 from fencefs._retention import HINT, Retentions, hint_in
 from mounts import PATIENCE, PROGRAM, SIZE, names, put, python, wait_for
 from test_adapters_alone import Sglang, Vllm
@@ -99,6 +99,8 @@ def test_the_command_retains_until_the_deadline_or_an_unpin(mounts):
     assert subprocess.check_output([PROGRAM, "pin", "--list", mount.root], text=True) == f"{long}\n"
     assert " retained  1 retention refused\n" in subprocess.check_output([PROGRAM, "status", mount.root], text=True)
     mount.run("unpin", long)
+    # An eviction ends at 0 bytes, and so may leave an empty value.
+    tiny.unlink()
     mount.evict_all()
 
 
@@ -207,6 +209,78 @@ def test_a_further_turn_retains_each_old_block_once_and_puts_only_what_is_missin
     assert [minutes(path) > 0 for path in mount.tenant.glob("*/[!.]*")] == [True] * 3
 
 
+@pytest.mark.parametrize("jobs", [["abcd"], ["ab", "cd"], ["cd", "ab"]], ids="-".join)
+def test_after_a_restart_a_retained_prompt_is_announced_from_its_start(mounts, jobs):
+    mount = mounts()
+    earlier = Vllm(mount)
+    earlier.serve([], list("bcd"))
+    earlier.close()
+    engine = Vllm(mount, default_retain_seconds=3600, enable_kv_events=True)
+    positions = {b"a": 1, b"b": 2, b"c": 3, b"d": 4}
+    request = Record(req_id="0", _offload_key_positions=positions, get_offload_key_position=positions.get)
+    engine.tier.on_new_request(request)
+    for number, keys in enumerate(jobs):
+        engine.tier.submit_store(Record(job_id=number, keys=list(map(str.encode, keys)), chunk_ids=[0] * len(keys), req_context=request))
+    engine.tier.drain_jobs()
+    announced = [key for event in engine.tier.take_events() for key in event.keys]
+    engine.close()
+    assert announced == list(positions)
+
+
+def test_a_request_that_never_ends_is_renewed_in_time(mounts, monkeypatch):
+    mount = mounts()
+    clock = Record(monotonic=lambda: 0)
+    monkeypatch.setattr(_retention, "time", clock)
+    monkeypatch.setattr(_retention, "_POLL_SECONDS", 0.01)
+    retentions = Retentions("sglang", 36000)
+    with fencefs.Cache(mount.tenant) as cache:
+        assert all(put(cache, ["old", "new"]))
+        retentions.ask(cache, ["old"], 200)
+        retentions.begin(cache, ["old", "new"], 36000)
+        cache.drain()
+        assert minutes(mount.tenant / "old") < 500 < minutes(mount.tenant / "new")
+        clock.monotonic = lambda: 100
+        wait_for(lambda: minutes(mount.tenant / "old") > 500)
+
+
+def test_a_touch_during_a_retention_counts_after_it(mounts):
+    mount = mounts("--evict", "lru", "--size", 100 * (SIZE * 3 // 2))
+    keys = ["touched", "unused-0", "unused-1"]
+    with fencefs.Cache(mount.tenant) as cache:
+        assert all(put(cache, keys)) and all(cache.retain(keys, 3600))
+        assert cache.touch(["touched", "absent"]) == [True, False]
+        assert all(cache.release(keys))
+    # After a restart no value is protected as just written.
+    mount.run("umount", mount.root)
+    mount.start()
+    (mount.root / ".fencefs/control").write_text("evict to=1\n")
+    assert os.listdir(mount.tenant) == ["touched"]
+
+
+def test_a_touch_of_a_retained_key_still_needs_permission(mounts):
+    mount = mounts()
+    keys = ["open", "closed later", "of another user"]
+    with fencefs.Cache(mount.tenant) as cache:
+        assert all(put(cache, keys))
+        for key, mode in zip(keys, (0o666, 0o666, 0o600), strict=True):
+            os.chmod(mount.tenant / key, mode)
+        assert all(cache.retain(keys, 3600))
+
+    def check_as_user(condition):
+        code = f"""
+os.chroot(sys.argv[1])
+os.setgid(1234), os.setuid(1234)
+with fencefs.Cache("/default") as cache:
+    assert {condition}
+"""
+        with python(code, mount.root) as process:
+            assert process.wait(PATIENCE) == 0
+
+    check_as_user(f"cache.retain({keys}, 3600) == [True, True, False]")
+    os.chmod(mount.tenant / "closed later", 0o600)
+    check_as_user(f"cache.touch({keys}) == [True, False, False]")
+
+
 def test_a_block_whose_retention_was_refused_is_still_touched(mounts):
     mount, keys, retentions = mounts(), names("k", 8), Retentions("vllm", 3600)
     mount.run("quota", mount.root, "--tenant", "default", f"{11 * SIZE}B")
@@ -249,6 +323,19 @@ def test_sglang_stores_a_retained_start_again_but_no_page_that_it_is_still_copyi
     engine.write_backup_storage(3)
     engine.close()
     assert [minutes(path) > 0 for path in mount.tenant.glob("*/[!.]*")] == [True] * 3 and engine.cache.stats()["put"]["keys"] == 3
+
+
+def test_a_long_turn_of_sglang_retains_each_old_page_once(mounts):
+    engine = SglangWithTree(mounts(), default_retain_seconds=3600)
+    engine.serve([], ["a"])
+    engine.on_release(Record(last_node=1, kv_hints=None), checkpointed=True)
+    sent = []
+    engine.cache.submit_retain = lambda keys, seconds, submit=engine.cache.submit_retain: sent.extend(keys) or submit(keys, seconds)
+    assert engine.backend.batch_exists(["b"], Record(prefix_keys=["a"])) == 0
+    engine.serve(["a"], ["b"])
+    engine.on_release(Record(last_node=2, kv_hints=None), checkpointed=True)
+    engine.close()
+    assert sent.count("a") == 1
 
 
 def test_a_request_that_sglang_aborts_after_its_lookup_has_its_whole_retention(mounts):

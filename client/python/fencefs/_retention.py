@@ -5,12 +5,13 @@ new block may be retained although an earlier one was refused. A retention that 
 """
 
 import collections
+import contextlib
 import itertools
 import math
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from fencefs import _namespace
 from fencefs._cache import Cache
@@ -23,6 +24,19 @@ _MAX_KEYS = 1 << 17
 _LONGEST_SECONDS = (1 << 32) - 1
 _SECONDS_BETWEEN_WARNINGS = 10.0
 _SECONDS_BETWEEN_TOUCHES = 600.0
+# A key's renewal is put off only if its retention has this long to run, and at most for the longest delay.
+_LEAST_SECONDS_LEFT = 10.0
+_LONGEST_DELAY_SECONDS = 300.0
+_POLL_SECONDS = 1.0
+
+
+class _Renewal(NamedTuple):
+    """Retained keys that a running request wants until `deadline`, to be sent at `due`. Both times are monotonic."""
+
+    cache: Cache
+    keys: list[str]
+    deadline: float
+    due: float
 
 
 def _is_seconds(value: object) -> TypeGuard[float]:
@@ -64,6 +78,9 @@ class Retentions:
         self._keys_in_jobs = 0
         # The retained keys that were put or touched, with the monotonic time of that.
         self._used: dict[str, float] = {}
+        self._renewals: list[_Renewal] = []
+        # Runs while there are renewals.
+        self._timer: threading.Timer | None = None
         self._next_warning = 0.0
 
     def seconds_of(self, hint: object) -> float:
@@ -81,21 +98,29 @@ class Retentions:
     def begin(self, cache: Cache, names: Iterable[str], seconds: float) -> None:
         """Protects a prompt while its request runs, for an adapter that calls `ask` at the request's end.
 
-        It leaves out the keys that earlier requests have retained for at least half of that time, so a chat's turn sends a key once.
+        The keys that earlier requests still protect wait for that end, so a chat's turn sends a key once. If the end is late or never
+        comes, as for an aborted request, they are sent when half of their time is over.
         """
-        enough = time.monotonic() + seconds / 2
-        self.ask(cache, [name for name in names if self._deadlines.get(name, 0) < enough], seconds)
+        now = time.monotonic()
+        keys = list(names)
+        with self._lock:
+            protected = {key: until for key in keys if (until := self._deadlines.get(key, now)) >= now + _LEAST_SECONDS_LEFT}
+            if protected and sum(len(renewal.keys) for renewal in self._renewals) < _MAX_KEYS:
+                delay = min((min(protected.values()) - now) / 2, _LONGEST_DELAY_SECONDS)
+                self._renewals.append(_Renewal(cache, list(protected), now + seconds, now + delay))
+                self._start_timer()
+                keys = [key for key in keys if key not in protected]
+            self._ask(cache, keys, seconds)
 
     def ask(self, cache: Cache, names: Iterable[str], seconds: float) -> None:
         """Retains those of a prompt's keys that the disk has, and remembers all of them for `stored`."""
-        keys, deadline = list(names), time.monotonic() + seconds
         with self._lock:
-            for key in keys:
-                self._deadlines[key] = max(deadline, self._deadlines.pop(key, deadline))
-            while len(self._deadlines) > _MAX_KEYS:
-                oldest, _ = self._deadlines.popitem(last=False)
-                self._used.pop(oldest, None)
-            self._submit(cache, keys, seconds)
+            self._ask(cache, list(names), seconds)
+
+    def flush(self) -> None:
+        """Sends the renewals that `begin` has put off. Call it before a cache is closed."""
+        with self._lock:
+            self._send_renewals(math.inf)
 
     def stored(self, cache: Cache, names: Iterable[str]) -> None:
         """Retains those of the keys that a request has asked for, now that they are on the disk."""
@@ -112,7 +137,7 @@ class Retentions:
     def to_touch(self, names: Iterable[str]) -> Iterator[str]:
         """Leaves out the retained keys that were used recently: within ten minutes, and within the time that they have left.
 
-        A touch costs five times as much as a retention, and matters to such a key only once its retention has ended.
+        A touch matters to such a key only once its retention has ended. With a time to live, it costs five times as much as a retention.
         """
         with self._lock:
             self._collect_jobs()
@@ -124,6 +149,41 @@ class Retentions:
             elif now - self._used.get(name, -math.inf) >= min(left, _SECONDS_BETWEEN_TOUCHES):
                 self._used[name] = now
                 yield name
+
+    def _ask(self, cache: Cache, keys: list[str], seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        for key in keys:
+            self._deadlines[key] = max(deadline, self._deadlines.pop(key, deadline))
+        while len(self._deadlines) > _MAX_KEYS:
+            oldest, _ = self._deadlines.popitem(last=False)
+            self._used.pop(oldest, None)
+        self._submit(cache, keys, seconds)
+
+    def _start_timer(self) -> None:
+        if self._renewals and self._timer is None:
+            self._timer = threading.Timer(_POLL_SECONDS, self._on_timer)
+            self._timer.daemon = True
+            self._timer.start()
+
+    def _on_timer(self) -> None:
+        with self._lock:
+            self._timer = None
+            self._send_renewals(time.monotonic())
+            self._start_timer()
+
+    def _send_renewals(self, due: float) -> None:
+        """Sends what the renewals still lack that are `due`, or whose requests have ended."""
+        waiting = []
+        for renewal in self._renewals:
+            has_ended = self._deadlines.get(renewal.keys[-1], 0) >= renewal.deadline
+            if renewal.due > due and not has_ended:
+                waiting.append(renewal)
+            elif (seconds := renewal.deadline - time.monotonic()) > 0:
+                keys = [key for key in renewal.keys if self._deadlines.get(key, 0) < renewal.deadline]
+                # The cache of earlier weights may be closed by now.
+                with contextlib.suppress(ValueError):
+                    self._ask(renewal.cache, keys, seconds)
+        self._renewals = waiting
 
     def _collect_jobs(self) -> None:
         while self._jobs and self._jobs[0][0].done():

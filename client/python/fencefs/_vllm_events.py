@@ -1,13 +1,29 @@
-"""The KV events of vLLM's tier."""
+"""The KV events of vLLM's tier.
+
+llm-d ignores a block whose parent it does not know, and jobs end in any order. So a block is announced only when no job of its request
+that begins earlier in the prompt is running.
+"""
 
 import collections
+import dataclasses
 import functools
+import math
 from collections.abc import Iterable
 from typing import Any
 
 from fencefs import _callers, _namespace
 from fencefs._residency import Residency
-from fencefs._vllm_release import Medium, OffloadingEvent, ReqContext, event_origin
+from fencefs._vllm_release import Medium, OffloadingEvent, ReqContext, TransferJob, event_origin
+
+
+@dataclasses.dataclass
+class _Progress:
+    """Of a request with running jobs."""
+
+    starts: dict[int, int] = dataclasses.field(default_factory=dict)
+    """By the id of a running job: the position of its first block."""
+    held: dict[str, int] = dataclasses.field(default_factory=dict)
+    """By the name of a block that waits for its announcement: its position."""
 
 
 class Events:
@@ -18,6 +34,7 @@ class Events:
         self._locality = locality
         # The request of each announcement that has not been taken, in order. vLLM finds the block's tokens through it.
         self._requests: collections.deque[ReqContext] = collections.deque()
+        self._progress: dict[str, _Progress] = {}
         has_tokens = getattr(spec.kv_events_config, "self_describing_kv_events", False)
         if not has_tokens:
             _namespace.warn("vllm", "the KV events of the fencefs tier have no token ids, so Dynamo's router ignores them. Add "
@@ -28,7 +45,26 @@ class Events:
         if (core := _callers.find("self", "preprocess_add_request")) is not None and hasattr(core, "reset_prefix_cache"):
             self._watch_resets(core)
 
-    def announce(self, names: Iterable[str], request: ReqContext) -> None:
+    def begin(self, job: TransferJob) -> None:
+        progress = self._progress.setdefault(job.req_context.req_id, _Progress())
+        progress.starts[job.job_id] = min(_position(job, key) for key in job.keys)
+
+    def hold(self, job: TransferJob, names: Iterable[str]) -> None:
+        """Takes those blocks of a running job that the disk has."""
+        self._progress[job.req_context.req_id].held.update((name, _position(job, _key_of(name))) for name in names)
+
+    def end(self, job: TransferJob) -> None:
+        """Announces the blocks that no other job holds back, in the order of their prompt."""
+        request = job.req_context
+        progress = self._progress[request.req_id]
+        del progress.starts[job.job_id]
+        if not progress.starts:
+            del self._progress[request.req_id]
+        first_running = min(progress.starts.values(), default=math.inf)
+        names = [name for name, position in progress.held.items() if position <= first_running]
+        names.sort(key=progress.held.__getitem__)
+        for name in names:
+            del progress.held[name]
         count = self.residency.add((name, name) for name in names)
         self._requests.extend([request] * count)
 
@@ -38,7 +74,7 @@ class Events:
             request = self._requests.popleft() if is_present else None
             if not runs or runs[-1][0] is not request:
                 runs.append((request, []))
-            runs[-1][1].append(bytes.fromhex(name.partition(".")[0]))
+            runs[-1][1].append(_key_of(name))
         return [
             OffloadingEvent(keys, Medium.STORAGE, request is None, self._locality,
                             removal_expected=request is not None and self._is_removal_expected, **event_origin(request, keys))
@@ -55,6 +91,14 @@ class Events:
             return reset(*arguments, **keywords)
 
         core.reset_prefix_cache = reset_and_note
+
+
+def _key_of(name: str) -> bytes:
+    return bytes.fromhex(name.partition(".")[0])
+
+
+def _position(job: TransferJob, key: bytes) -> int:
+    return job.req_context.get_offload_key_position(key) or 0
 
 
 def _has_one_hash_a_chunk(spec: Any) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 
 from fencefs import _releases
 from fencefs._lmcache_layouts import LayoutConnector
-from fencefs._residency import Residency
+from fencefs._residency import Residency, limit_of
 from fencefs._retention import Retentions, hint_in
 
 # LMCache has no public way to tell an adapter of a key that its backend lost, so the adapter uses these private members.
@@ -39,9 +39,10 @@ class FencefsAdapter(NativeConnectorL2Adapter):
     def __init__(self, params: dict[str, Any], **_: Any) -> None:
         params = dict(params)
         self._retentions = Retentions("lmcache", params.pop("max_retain_seconds", None), params.pop("default_retain_seconds", None))
+        limit = limit_of(params.pop("max_announced_blocks", None))
         self._connector = LayoutConnector(**params, events=True)
-        # They have no limit, since LMCache would take a withdrawn key for deleted.
-        self._residencies = {cache: Residency[ObjectKey](cache) for cache in self._connector.caches}
+        # LMCache takes a key beyond the limit for deleted, but still finds it, like the keys of an earlier server.
+        self._residencies = {cache: Residency[ObjectKey](cache, limit=limit) for cache in self._connector.caches}
         # Held from setting a layout until the names are made.
         self._naming = threading.Lock()
         # The keys that running requests have put or loaded.
@@ -86,8 +87,10 @@ class FencefsAdapter(NativeConnectorL2Adapter):
         with self._naming:
             self._connector.report_use([encode_storage_key(key) for key in keys if key not in self._moved])
             self._moved.difference_update(keys)
-            if seconds := self._retentions.seconds_of(hint):
-                for cache, names in self._connector.names_by_cache(list(map(encode_storage_key, keys))).items():
+            seconds = self._retentions.seconds_of(hint)
+            for cache, names in self._connector.names_by_cache(list(map(encode_storage_key, keys))).items():
+                self._residencies[cache].use(names)
+                if seconds:
                     self._retentions.ask(cache, names, seconds)
         super().submit_touch(keys)
 
@@ -131,7 +134,8 @@ class FencefsAdapter(NativeConnectorL2Adapter):
                     if key not in self._key_sizes and key in self._last_losses:
                         sizes[place] = self._key_sizes[key] = self._last_losses[key]
             super()._notify_keys_stored(keys, sizes)
-            for key in keys:
+            # The last key that is added is withdrawn last, and that should be the prompt's start.
+            for key in reversed(keys):
                 name = self._connector.name_of(encode_storage_key(key))
                 self._residencies[self._connector.cache_of(name)].add([(name, key)])
         if self._retentions.is_on:

@@ -209,6 +209,7 @@ class FencefsStorage(HiCacheStorage):
         return [] if self._events is None else self._events.take()
 
     def close(self) -> None:
+        self._retentions.flush()
         if self._tree is not None:
             self._tree.close()
         if self._events is not None:
@@ -259,10 +260,11 @@ class FencefsStorage(HiCacheStorage):
 
     def _retain_at_lookup(self, prefix: list[str], keys: list[str], found: int, seconds: float) -> None:
         """A put has no hint, but the request's lookup names the pages that it will put."""
-        # Every page gets the whole time now, since the tree may never report the end of an aborted request.
-        self._retentions.ask(self.cache, self._names.of_pages([*prefix, *keys]), seconds)
+        names = self._names.of_pages([*prefix, *keys])
         if self._tree is not None:
+            self._retentions.begin(self.cache, names, seconds)
             return
+        self._retentions.ask(self.cache, names, seconds)
         if len(self._hinted) >= _MAX_REQUESTS:
             self._hinted.clear()
         page = keys[min(found, len(keys) - 1)]

@@ -225,6 +225,7 @@ class FencefsTier(SecondaryTierManager):
         return stats
 
     def shutdown(self) -> None:
+        self._retentions.flush()
         self._lookups.shutdown()
         if self._events is not None:
             self._events.residency.close()
@@ -266,6 +267,8 @@ class FencefsTier(SecondaryTierManager):
         else:
             io = (self.cache.submit_get if is_load else self.cache.submit_put)(names, self._buffers(chunks))
         self._transfers[io] = _Transfer(job, io, keys, names, chunks, is_load, is_lookup)
+        if self._events is not None:
+            self._events.begin(job)
 
     def _buffers(self, chunks: list[int]) -> list[memoryview]:
         size = self.block_size_bytes
@@ -275,9 +278,10 @@ class FencefsTier(SecondaryTierManager):
         present = list(itertools.compress(lookup.names, found))
         self._uses.report(self._retentions.to_touch(present))
         if self._events is not None:
-            self._events.announce(present, lookup.job.req_context)
+            self._events.hold(lookup.job, present)
         missing = [place for place, is_found in enumerate(found) if not is_found]
         if not missing:
+            self._announce(lookup.job, [])
             self._skip(lookup.job, success=True)
             return
         keys = [lookup.keys[place] for place in missing]
@@ -285,6 +289,12 @@ class FencefsTier(SecondaryTierManager):
         chunks = [lookup.chunks[place] for place in missing]
         io = self.cache.submit_put(names, self._buffers(chunks))
         self._transfers[io] = _Transfer(lookup.job, io, keys, names, chunks, is_load=False)
+
+    def _announce(self, job: TransferJob, names: list[str]) -> None:
+        """Ends a job for the events. The disk has `names`."""
+        if self._events is not None:
+            self._events.hold(job, names)
+            self._events.end(job)
 
     def _skip(self, job: TransferJob, success: bool) -> None:
         self._finished.append(JobResult(job_id=job.job_id, success=success, transfer_bytes=0))
@@ -321,13 +331,13 @@ class FencefsTier(SecondaryTierManager):
             for load in loads:
                 load.release = threading.Event()
                 self._lookups.mark_miss(load.names)
+                self._announce(load.job, [])
                 self._finished.append(JobResult(load.job.job_id, success=False, transfer_bytes=0, deferred_release=load.release))
 
     def _finish(self, transfer: _Transfer, done: Completion) -> JobResult:
         moved = list(itertools.compress(transfer.keys, done.results))
         names = list(itertools.compress(transfer.names, done.results))
-        if self._events is not None:
-            self._events.announce(names, transfer.job.req_context)
+        self._announce(transfer.job, names)
         if transfer.is_load:
             missed = [name for name, is_loaded in zip(transfer.names, done.results, strict=True) if not is_loaded]
             # Otherwise the scheduler would try the same load for ever.
