@@ -1,5 +1,6 @@
 //! The backing filesystem itself is full: of bytes, or of inodes. The store evicts; half a value is never published.
 
+use crate::barrier::Barrier;
 use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, passthrough_matrix};
 use crate::machine::{can_mount_images, has_linux};
 use crate::shipped;
@@ -326,4 +327,32 @@ fn a_store_starts_after_a_crash_on_a_disk_without_free_inodes() {
         );
         on_small_disk(m, "-N 2048", &mount, &script);
     });
+}
+
+#[test]
+fn an_allocation_that_does_not_fit_beside_open_files_evicts_nothing() {
+    modes(|m, mount| {
+        let script = "head -c 24M /dev/zero > $D/open; head -c 8M /dev/zero > $D/idle; exec 3< $D/open
+             at_rest $W/mnt; free=$(df --output=avail -BM $W/disk | tr -dc 0-9)
+             said=$(fallocate -l $((free + 12))M $D/new 2>&1 || true); [[ $said == *'No space left'* ]]
+             [ $(used evicted_keys) = 0 ]
+             fallocate -l $((free + 4))M $D/new; exec 3<&-";
+        on_small_disk(m, "", mount, script);
+    });
+}
+
+#[test]
+fn a_value_that_fits_is_written_however_late_the_keeper_is() {
+    if !can_mount_images() {
+        return;
+    }
+    for (size, options) in [("64M", "--size 1GiB"), ("96M", "--size 1GiB --min-free 30MiB")] {
+        let m = Builder::new().mount();
+        let _late = Barrier::at(&m, "keeper.round");
+        let mkfs = format!("export FAILPOINT_BARRIERS={}; mkfs.ext4 -qF", m.name());
+        let script = "for n in $(seq 10); do head -c 4M /dev/zero > $D/k$n; done
+             dd if=/dev/zero of=$D/large bs=1M count=24
+             [ $(stat -c %s $D/large) = $((24 << 20)) ]; [ $(used keys) -ge 3 ]";
+        on_filesystem(&m, size, &mkfs, options, script);
+    }
 }

@@ -158,6 +158,9 @@ impl Fs {
         handle.admitted()?;
         let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
+        if may_evict && handle.edited().is_none() {
+            self.store.capacity().make_room_to_write(handle.open.home.number, data.len() as u64);
+        }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
         let pages = tracked.as_deref().copied().flatten();
         let merged = self.opens.mapped.merge(pages, &handle.file, request.source, at, data);

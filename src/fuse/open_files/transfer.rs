@@ -72,10 +72,12 @@ impl Fs {
         data: &[u8],
         reply: ReplyWrite,
     ) {
-        // A grant may evict, and so may a quota of the filesystem.
+        // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
         let needs_grant =
             || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
-        if !request.is_direct(data.len()) && !needs_grant() && !self.store.capacity().has_filesystem_quota() {
+        let capacity = self.store.capacity();
+        let needs_room = || capacity.has_filesystem_quota() || capacity.could_fill_disk(data.len() as u64);
+        if !request.is_direct(data.len()) && !needs_grant() && !needs_room() {
             return self.write_and_answer(request, data, false, reply);
         }
         let fs = Arc::clone(self);

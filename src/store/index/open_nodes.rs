@@ -40,6 +40,11 @@ impl Index {
         !self.open.is_empty() && self.open.contains_key(&id)
     }
 
+    /// The nodes whose files are open or lent.
+    pub(in crate::store) fn open_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.open.keys().copied()
+    }
+
     /// How often a node's file is counted as open.
     pub(in crate::store) fn open_files_of(&self, id: NodeId) -> u32 {
         self.open.get(&id).map_or(0, |opened| opened.files)

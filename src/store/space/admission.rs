@@ -77,7 +77,8 @@ impl Capacity<'_> {
             return None;
         }
         let used_bytes = limit.used(index);
-        if used_bytes.saturating_add(bytes) <= level.size {
+        let excess_bytes = used_bytes.saturating_add(bytes).saturating_sub(level.size);
+        if excess_bytes == 0 || limit == Limit::Quota && self.can_evict_freely(index, put, excess_bytes) {
             return None;
         }
         let misfits = Obstacle::WEAKEST_FIRST.into_iter().map(|obstacle| Misfit {

@@ -1,5 +1,5 @@
-//! Makes room on the disk in the cases that no reservation covers: creating a file, allocating space ahead, and retrying
-//! a call that the filesystem refused for lack of space.
+//! Makes room on the disk in the cases that no reservation covers: creating a file, writing to it,
+//! allocating space ahead, and retrying a call that the filesystem refused for lack of space.
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,11 @@ use crate::store::disk::free_space::{free_floor, nearly_full_bytes};
 
 /// The least time between two log messages about writes that `--min-free` refused.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The free space below which a write of `bytes` evicts. It leaves room for a few concurrent writes.
+fn room_for_write(bytes: u64) -> u64 {
+    2 * limits::FULL_DISK_BYTES + 4 * bytes
+}
 
 impl Capacity<'_> {
     /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
@@ -38,6 +43,29 @@ impl Capacity<'_> {
             self.evict_from_disk(0, lacking, RoomFor::Writing, by);
         }
         Ok(())
+    }
+
+    /// Returns whether a write of `bytes` could fill the disk.
+    pub(crate) fn could_fill_disk(&self, bytes: u64) -> bool {
+        !self.disk.has_ample_room()
+            && self.disk.usable_space().is_ok_and(|space| space.available_bytes < room_for_write(bytes))
+    }
+
+    /// Evicts before a write that could fill the disk, so that a writer who is faster than the keeper does
+    /// not lose a value that fits. A tenant whose open files cause the shortage gets no room.
+    pub(crate) fn make_room_to_write(&self, tenant: u32, bytes: u64) {
+        if !self.could_fill_disk(bytes)
+            || self.holdings_after(tenant, bytes).shortage_paid_by(tenant).is_some()
+        {
+            return;
+        }
+        self.wake_keeper();
+        let Ok(space) = self.sample_disk(0) else { return };
+        let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + bytes);
+        if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
+            let lacking = self.lacking_bytes(&space, room_for_write(bytes));
+            self.evict_from_disk(bytes, lacking, RoomFor::Writing, Evictor::writer(tenant, None));
+        }
     }
 
     /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot.
@@ -74,7 +102,7 @@ impl Capacity<'_> {
             self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
         let least = bytes.saturating_add(spare);
         let lacking = self.lacking_bytes(&space, least);
-        if lacking <= self.evictable_bytes() {
+        if lacking == 0 || lacking <= self.evictable_bytes() {
             if self.lacking_bytes(&space, bytes.saturating_add(free_floor(&space))) > 0 {
                 may_block("eviction")?;
                 let most = lacking.saturating_add(bytes);
@@ -92,10 +120,8 @@ impl Capacity<'_> {
         bytes.saturating_add(self.disk.min_free_deficit(space)).saturating_sub(space.available_bytes)
     }
 
-    /// The bytes outside all pins and reserves.
     fn evictable_bytes(&self) -> u64 {
-        let index = self.index.lock();
-        index.charged().bytes.saturating_sub(index.held_bytes)
+        self.index.lock().evictable_disk_bytes()
     }
 
     /// Evicts until `room` bytes are free above the floor, but at most `most` bytes.

@@ -1,9 +1,11 @@
-//! The bytes that eviction cannot take under a quota.
+//! The bytes that eviction cannot take under a quota, or on the disk.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use super::Capacity;
 use super::limit::Limit;
+use crate::store::index::open_nodes::BytesByTenant;
+use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
 
 /// Why eviction cannot take some bytes, from the firmest reason to the weakest.
@@ -45,25 +47,55 @@ pub(super) struct Put {
 impl Capacity<'_> {
     /// The bytes under a quota that eviction cannot take for `put`, because of `obstacle` or a firmer one.
     pub(super) fn unevictable_bytes(&self, index: &Index, limit: Limit, put: Put, obstacle: Obstacle) -> u64 {
-        let spared = self.spared_values(index, put, obstacle);
-        let mut spared_bytes = HashMap::<u32, u64>::new();
-        for node in spared.iter().filter_map(|id| index.linked(*id).ok()).filter(|node| !node.pinned) {
-            *spared_bytes.entry(node.tenant).or_default() += node.blocks * 512;
-        }
+        let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
         let tenants = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize..=number as usize).unwrap_or_default(),
             None => &index.tenants,
         };
-        let mut bytes = 0;
-        for tenant in tenants.iter().filter(|tenant| tenant.charged_bytes() > 0) {
+        let mut bytes: u64 = tenants.iter().filter(|tenant| tenant.charged_bytes() > 0).map(of_tenant).sum();
+        if obstacle >= Obstacle::InUse {
+            bytes = bytes.saturating_add(limit.granted(index));
+        }
+        if obstacle >= Obstacle::Passing {
+            bytes = bytes.saturating_add(limit.reserved(index));
+        }
+        bytes
+    }
+
+    /// Returns whether eviction can take `bytes` of the store for `put` without meeting any obstacle.
+    /// The writer's own tenant is asked first and usually has enough, so few puts visit the other tenants.
+    pub(super) fn can_evict_freely(&self, index: &Index, put: Put, bytes: u64) -> bool {
+        let unevictable = self.unevictable_by_tenant(index, put, Obstacle::Surplus);
+        let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);
+        let mut found_bytes = 0;
+        for tenant in from_writer.iter().chain(earlier) {
+            if tenant.charged_bytes() > tenant.pinned_bytes {
+                found_bytes += tenant.charged_bytes().saturating_sub(unevictable(tenant));
+            }
+            if found_bytes >= bytes {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns a function that gives one tenant's stored part of [`Capacity::unevictable_bytes`].
+    fn unevictable_by_tenant(
+        &self,
+        index: &Index,
+        put: Put,
+        obstacle: Obstacle,
+    ) -> impl Fn(&TenantEntry) -> u64 {
+        let spared = self.spared_values(index, put, obstacle);
+        let spared_bytes = index.unpinned_bytes_of(spared.iter().copied());
+        move |tenant| {
             let number = tenant.home.number;
             let is_other = number != put.tenant;
             let keeps_all = obstacle >= Obstacle::InUse && tenant.never_evicts()
                 || obstacle >= Obstacle::Surplus && is_other && tenant.reserve_bytes > 0
                 || obstacle >= Obstacle::Passing && index.is_closed(number);
             if keeps_all {
-                bytes += tenant.charged_bytes();
-                continue;
+                return tenant.charged_bytes();
             }
             let directories = match index.directories.get(&number) {
                 Some(tally) if obstacle >= Obstacle::Directories => tally.bytes,
@@ -73,15 +105,8 @@ impl Capacity<'_> {
                 _ => 0,
             };
             let kept = tenant.pinned_bytes + spared_bytes.get(&number).unwrap_or(&0) + directories;
-            bytes += if is_other { kept.max(tenant.held_bytes()) } else { kept };
+            if is_other { kept.max(tenant.held_bytes()) } else { kept }
         }
-        if obstacle >= Obstacle::InUse {
-            bytes = bytes.saturating_add(limit.granted(index));
-        }
-        if obstacle >= Obstacle::Passing {
-            bytes = bytes.saturating_add(limit.reserved(index));
-        }
-        bytes
     }
 
     /// The values that eviction skips whether they are pinned or not.
@@ -109,6 +134,26 @@ impl Capacity<'_> {
 }
 
 impl Index {
+    /// The bytes of those `nodes` that are linked and not pinned.
+    fn unpinned_bytes_of(&self, nodes: impl Iterator<Item = NodeId>) -> BytesByTenant {
+        let mut bytes = BytesByTenant::new();
+        for node in nodes.filter_map(|id| self.linked(id).ok()).filter(|node| !node.pinned) {
+            *bytes.entry(node.tenant).or_default() += node.blocks * 512;
+        }
+        bytes
+    }
+
+    /// The most that eviction can free on the disk: the bytes outside all pins, reserves and open files.
+    pub(super) fn evictable_disk_bytes(&self) -> u64 {
+        let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden(*id));
+        let mut kept_bytes = self.held_bytes;
+        for (number, open_bytes) in self.unpinned_bytes_of(open) {
+            let Some(tenant) = self.tenants.get(number as usize) else { continue };
+            kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.held_bytes());
+        }
+        self.charged().bytes.saturating_sub(kept_bytes)
+    }
+
     /// The largest size to which this value could grow with the help of eviction: the store's quota, minus the bytes of
     /// other values that cannot be evicted and are not retained. `None` if the node is not linked.
     pub(super) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
