@@ -1,15 +1,19 @@
 //! Cases on tools: locks, databases, build caches, watchers, rm.
 
-use crate::cases::{PATIENCE, QUOTA, case, case_with, python, record_bytes, settle, shell};
-use crate::harness::wait_until;
+use crate::cases::{PATIENCE, QUOTA, case, python, record_bytes, settle, shell};
+use crate::harness::{Builder, each_with, wait_until};
+
+/// A quota that is quick to fill, and a script that writes more than it holds.
+const SMALL_QUOTA: &str = "2MiB";
+const OVERFILL: &str = "for n in range(48): write(M + '/fill%d' % n, bytes(48 << 10))";
 
 /// flock and fcntl exclude, also by a lock file that is opened for reading alone, and eviction takes none that is open: who
 /// comes next would lock another file.
 #[test]
 fn u085_locks() {
     for more in [&[][..], &["--max-keys=40"]] {
-        case_with(
-            |b| more.iter().fold(b.evict("fifo"), |b, arg| b.arg(arg)),
+        each_with(
+            |b| more.iter().fold(b.size(SMALL_QUOTA).evict("fifo"), |b, arg| b.arg(arg)),
             |m| {
                 shell(m, "flock -n $M/.lock -c \"flock -n $M/.lock -c true; [ \\$? = 1 ]\"").ok();
                 let (mut a, mut b) = (m.peer(), m.peer());
@@ -22,7 +26,7 @@ fn u085_locks() {
                         let open = format!("fd = os.open(M + '/{lock}', {open})");
                         a.run(&open);
                         a.run(take);
-                        python(m, "for n in range(70): write(M + '/fill%d' % n, bytes(1 << 20))").ok();
+                        b.run(OVERFILL);
                         assert_eq!(m.control("evict to=0").0, Ok(()));
                         b.run(&open);
                         assert_eq!(
@@ -83,7 +87,8 @@ fn u085_locks() {
 /// A database with either journal, while eviction runs, over a clean restart and a crash of the daemon.
 #[test]
 fn u086_sqlite() {
-    case(|m| {
+    let small = |b: Builder| b.size(SMALL_QUOTA);
+    each_with(small, |m| {
         for journal in ["delete", "truncate", "persist", "memory", "wal"] {
             let mut a = m.peer();
             a.run(&format!(
@@ -95,7 +100,9 @@ for i in range(300):
 c.commit()"
             ));
             // Under pressure, with the database open for all of it.
-            python(m, "for n in range(80): write(M + '/fill%d' % n, bytes(1 << 20))").ok();
+            a.run(OVERFILL);
+            m.wait_for_rest();
+            assert_ne!(m.status()["evicted_keys"], 0);
             a.run("for i in range(300, 400): c.execute('insert into t values(?, ?)', (i, 'v' * 500))\nc.commit()");
             let mut b = m.peer();
             b.run(&format!("import sqlite3; c = sqlite3.connect(M + '/{journal}.db', timeout=30)"));
