@@ -128,7 +128,7 @@ fn metrics_are_served_by_http() {
             assert!(!store.exists(), "nothing was made: {text}");
         },
     );
-    assert!(ask().is_err(), "the port is given back");
+    assert_eq!(ask().unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused, "the port is given back");
 }
 
 #[test]

@@ -310,6 +310,14 @@ impl std::error::Error for Error {
     }
 }
 
+/// Asserts that a call has failed with a message that contains `words`.
+#[cfg(test)]
+#[track_caller]
+pub(crate) fn assert_refused<T>(result: std::result::Result<T, impl fmt::Display>, words: &str) {
+    let Err(e) = result else { panic!("the call succeeded, and should have failed with {words:?}") };
+    assert!(e.to_string().contains(words), "the error lacks {words:?}: {e}");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

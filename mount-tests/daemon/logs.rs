@@ -86,7 +86,7 @@ fn a_log_file_takes_the_place_of_syslog() {
         let has = |words| std::fs::read_to_string(log.path()).unwrap().contains(words);
         assert!(wait_until(PATIENCE, || has("100 PiB") && has("was killed")));
         socket.set_nonblocking(true).unwrap();
-        assert!(socket.recv(&mut [0; 1]).is_err());
+        assert_eq!(socket.recv(&mut [0; 1]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
     });
 }
 

@@ -195,7 +195,7 @@ fn a_tenants_control_file_clears_that_tenant_alone() {
         remove(m, "tenant=b id=theirs");
         let listed = fs::read_to_string(dir.join(".fencefs/requests")).unwrap();
         assert!(!listed.contains("theirs") && listed.contains("\"a\""), "{listed}");
-        assert!(Control::at(&dir).send("query id=theirs").is_err());
+        assert_eq!(Control::at(&dir).send("query id=theirs"), Err(libc::ENOENT));
     });
 }
 

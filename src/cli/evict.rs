@@ -62,11 +62,13 @@ fn human(reply: &Evicted) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     #[test]
     fn shares_are_percents_and_nothing() {
         assert_eq!([share("0").unwrap(), share("0%").unwrap(), share("50%").unwrap()], [0, 0, 50]);
-        assert!(share("101").is_err() && share("half").is_err());
+        assert_refused(share("101"), "from 0 to 100");
+        assert_refused(share("half"), "from 0 to 100");
     }
 
     #[test]

@@ -318,6 +318,7 @@ fn complain(message: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     fn parsed(line: &[&str]) -> Result<Parsed, clap::Error> {
         parse(std::iter::once("fencefs").chain(line.iter().copied()).map(OsString::from).collect())
@@ -468,7 +469,10 @@ mod tests {
     fn a_sloppy_mount_skips_only_unknown_options() {
         let args = mount_args(&["mount", "/s", "/m", "-o", "bogus,size=1G", "-o", "sloppy"]);
         assert_eq!(args.store_settings().unwrap().quota.size_bytes, Some(1 << 30));
-        assert!(parsed(&["mount", "/s", "/m", "-o", "size=lots,sloppy"]).is_err());
+        assert_refused(
+            parsed(&["mount", "/s", "/m", "-o", "size=lots,sloppy"]),
+            "does not begin with a number",
+        );
     }
 
     #[test]
@@ -503,7 +507,8 @@ mod tests {
         let attach = args.attach(Path::new("/m")).unwrap().unwrap();
         assert_eq!((&attach.dir, attach.fsdir.to_str()), (&path, Some("records")));
         assert_eq!(attach.tenants, ["b=c", "team:1=a"]);
-        assert!(args.attach(&path).is_err() && args.attach(&path.join("records/m")).is_err());
+        assert_refused(args.attach(&path), "inside one another");
+        assert_refused(args.attach(&path.join("records/m")), "inside one another");
         assert_eq!(mount_args(&["mount", "/s", "/m"]).attach(&path).unwrap(), None);
     }
 

@@ -197,6 +197,7 @@ fn human(reply: &Limits) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     #[test]
     fn lines_of_the_control_file() {
@@ -213,6 +214,7 @@ mod tests {
             (with("2m"), with("none")),
             ("quota tenant=a ttl=120s".into(), "quota tenant=a ttl=none".into())
         );
-        assert!(limit("lots").is_err() && ttl_value("lots").is_err());
+        assert_refused(limit("lots"), "does not begin with a number");
+        assert_refused(ttl_value("lots"), "does not begin with a number");
     }
 }

@@ -354,6 +354,7 @@ fn is_endpoint(text: &str) -> bool {
 mod tests {
     use super::*;
     use crate::error::Kind;
+    use crate::error::assert_refused;
 
     fn words(text: &str) -> Result<CoordinatorWords> {
         text.parse()
@@ -462,7 +463,7 @@ mod tests {
             let settings = read(&format!("coordinator=etcd://a:1/p\nuser=u\npassword={password}"));
             assert_eq!(settings.user.unwrap().password.expose(), meant);
         }
-        assert!(CoordinatorWords::default().add_file("ca='/c").is_err());
+        assert_refused(CoordinatorWords::default().add_file("ca='/c"), "no closing quote");
         let line = "coordinator=etcd://a:1/p\r\nuser=\u{e9}\npassword=\u{4e2d}\n";
         let units = |bytes: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{line}").encode_utf16().flat_map(bytes).collect()
@@ -503,7 +504,7 @@ mod tests {
         }
         let mut said = words("etcd://a:1/p").unwrap();
         said.add_file("user=u").unwrap();
-        assert!(said.coordinator().is_err());
+        assert_refused(said.coordinator(), "needs password=");
         let mut said = CoordinatorWords::default();
         said.add_file("ca=x").unwrap();
         assert!(said.coordinator().unwrap_err().to_string().contains("no coordinator"));

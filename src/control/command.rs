@@ -547,6 +547,7 @@ fn shown(word: &str) -> String {
 mod tests {
     use super::*;
     use crate::error::Kind;
+    use crate::error::assert_refused;
 
     fn tenant_named(name: &str) -> Tenant {
         Tenant::new(name.as_bytes()).unwrap()
@@ -578,7 +579,7 @@ mod tests {
         ] {
             assert_eq!(parse(line).unwrap(), Command::Forget { storage: "s-1".into(), forced });
         }
-        assert!(parse("forget storage=s-1 force=1").is_err());
+        assert_refused(parse("forget storage=s-1 force=1"), "neither yes nor no");
         assert_eq!(parse("retry").unwrap(), Command::Retry { generation: None });
         assert_eq!(parse("retry generation=7").unwrap(), Command::Retry { generation: Some(7) });
     }

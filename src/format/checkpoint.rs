@@ -495,6 +495,7 @@ impl<'a> Checkpoint<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     const WITH_UNVERIFIED: &[u8] = include_bytes!("../../mount-tests/fixtures/checkpoint-4-unverified");
 
@@ -569,7 +570,7 @@ mod tests {
         let bytes = sealed(&head, &tenants, &long.collect::<Vec<_>>());
         assert!(bytes.len() as u64 > 3 * READ_BYTES);
         assert_eq!(read_in_pieces(&bytes).unwrap(), 33);
-        assert!(read_in_pieces(&[&bytes[..], &[0]].concat()).is_err());
+        assert_refused(read_in_pieces(&[&bytes[..], &[0]].concat()), "checksum is wrong");
     }
 
     #[test]
@@ -654,10 +655,13 @@ mod tests {
         };
         let body = &bytes[..bytes.len() - SUM_BYTES];
         for n in 0..body.len() {
-            assert!(Checkpoint::decode(&resealed(body[..n].to_vec())).is_err(), "cut to {n}");
+            assert_refused(Checkpoint::decode(&resealed(body[..n].to_vec())), "truncated");
         }
         for extra in 1..80 {
-            assert!(Checkpoint::decode(&resealed([body, &vec![0; extra]].concat())).is_err(), "{extra} more");
+            assert_refused(
+                Checkpoint::decode(&resealed([body, &vec![0; extra]].concat())),
+                "bytes left over",
+            );
         }
         for at in 0..body.len() {
             for value in [0, 1, 0x2f, 0x7f, 0xff] {
@@ -668,10 +672,10 @@ mod tests {
             }
         }
         let bad_parent = CheckpointEntry { parent: 2 * tenants.len() as u32, ..entries[0] };
-        assert!(Checkpoint::decode(&sealed(&head, &tenants, &[bad_parent])).is_err());
+        assert_refused(Checkpoint::decode(&sealed(&head, &tenants, &[bad_parent])), "no parent directory");
         for name in [&b""[..], b".", b"..", b"a/b", b"a\0"] {
             let misnamed = CheckpointEntry { name, ..entries[2] };
-            assert!(Checkpoint::decode(&sealed(&head, &tenants, &[misnamed])).is_err(), "{name:?}");
+            assert_refused(Checkpoint::decode(&sealed(&head, &tenants, &[misnamed])), "invalid name");
             let parent = tenants.len() as u32;
             let value =
                 CheckpointEntry { name, parent, kind: RecordKind::File, directory: None, ..entries[2] };

@@ -75,6 +75,7 @@ impl Clients {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     #[test]
     fn whoever_has_most_open_leaves_some_to_the_others() {
@@ -99,7 +100,7 @@ mod tests {
         let other = open_all(who(2, 100));
         assert!(other > 500, "another user: {other}");
         assert!(open_all(who(3, 101)) > 20);
-        assert!(clients.may_open(who(1, 0), 100).is_err());
+        assert_refused(clients.may_open(who(1, 0), 100), "kept for others");
         open.into_iter().for_each(|who| clients.count(who, -1));
         assert!(clients.may_open(who(1, 0), 0).is_ok(), "it has nothing open");
         assert!(clients.processes.is_empty() && clients.users.is_empty());

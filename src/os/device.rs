@@ -188,11 +188,11 @@ mod tests {
     #[test]
     fn what_is_no_connection_is_refused() {
         let null = File::open("/dev/null").unwrap();
-        assert!(close_backing(null.as_fd(), 1).is_err());
+        assert_eq!(close_backing(null.as_fd(), 1).unwrap_err().raw_os_error(), Some(libc::ENOTTY));
         let number = Number::of(null.as_fd());
         assert!(std::thread::spawn(move || number.part_from_process()).join().unwrap().is_err());
-        if std::path::Path::new(DEVICE).exists() {
-            assert!(clone_connection(null.as_fd()).is_err());
+        if File::options().read(true).write(true).open(DEVICE).is_ok() {
+            assert_eq!(clone_connection(null.as_fd()).unwrap_err().errno(), libc::EINVAL);
         }
     }
 }

@@ -40,6 +40,7 @@ pub(super) fn ask(command: &mut Command) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     #[test]
     fn a_program_shows_whether_it_could_serve() {
@@ -52,6 +53,6 @@ mod tests {
         assert_eq!(says("echo error: no such store; exit 1"), Err("no such store".to_owned()));
         assert!(says("exit 3").unwrap_err().contains("exit status 3"));
         assert!(says("exit 2").unwrap_err().contains("refused the mount's options"));
-        assert!(says("echo usage").is_err());
+        assert_refused(says("echo usage"), "without a result");
     }
 }

@@ -182,7 +182,7 @@ mod tests {
         let opened = Arc::clone(&open);
         let attempt = job(sender, move || opened.load(Ordering::SeqCst) == 1);
         parked.park(parked.changes(), Instant::now() + LONG, attempt);
-        assert!(receiver.try_recv().is_err());
+        assert_eq!(receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
         parked.change();
         assert!(!receiver.recv().unwrap());
         open.store(1, Ordering::SeqCst);

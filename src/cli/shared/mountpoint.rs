@@ -233,6 +233,7 @@ pub(in crate::cli) fn unmount(mountpoint: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::assert_refused;
 
     #[test]
     fn nesting_is_refused_with_a_reason() {
@@ -277,8 +278,8 @@ mod tests {
         fs::create_dir(root.join("store")).unwrap();
         fs::create_dir(root.join("store/m")).unwrap();
         std::os::unix::fs::symlink("store/m", root.join("link")).unwrap();
-        assert!(prepare(&root.join("store"), &root.join("link")).is_err());
+        assert_refused(prepare(&root.join("store"), &root.join("link")), "inside the store");
         assert_eq!(resolve_new(&root.join("link/a/b")).unwrap(), root.join("store/m/a/b"));
-        assert!(resolve_new(&root.join("none/../store")).is_err());
+        assert_refused(resolve_new(&root.join("none/../store")), "cannot find the store");
     }
 }

@@ -1,6 +1,7 @@
 //! (tests) The status and the result of a check, as people read them.
 
 use super::*;
+use crate::error::assert_refused;
 
 #[test]
 fn a_status_for_people() {
@@ -53,7 +54,7 @@ fn a_check_says_what_is_wrong_and_what_to_do() {
     assert_eq!(sound, ("3 keys checked: the accounting is correct\n".to_owned(), true));
     let (said, sound) = told(r#"{"ok":true,"keys":3,"faults":["a is 1, not 2","b"]}"#).unwrap();
     assert!(said.starts_with("a is 1, not 2\nb\n") && said.contains("mount again") && !sound, "{said}");
-    assert!(told(r#"{"ok":true}"#).is_err());
+    assert_refused(told(r#"{"ok":true}"#), "lacks the member `faults`");
 }
 
 #[test]
@@ -104,5 +105,5 @@ fn what_is_missing_is_left_out() {
     assert_eq!(shown("{}"), "");
     assert_eq!(shown(r#"{"state":"failed","last_error":"a\nb"}"#), "state       failed\nlast error  a; b\n");
     assert_eq!(shown(r#"{"used_bytes":1,"quota_bytes":0}"#), "used  1 B\n");
-    assert!(parse_status::<Value>("no json").is_err());
+    assert_refused(parse_status::<Value>("no json"), "not valid JSON");
 }

@@ -383,7 +383,10 @@ mod tests {
         let (_dir, fs) = quiet();
         let (kernel, top) = (listen(&fs.cache.awaited), fs.inodes.top());
         let answer = close(&fs.cache);
-        assert!(answer.try_recv().is_err() && fs.cache.is_stale(top, b"k"));
+        assert!(
+            matches!(answer.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty))
+                && fs.cache.is_stale(top, b"k")
+        );
         let Ok(Invalidation::Entry { then: Some(forgotten), .. }) = kernel.recv() else { panic!("no entry") };
         forgotten();
         assert!(answer.try_recv().is_ok() && !fs.cache.is_stale(top, b"k"));
@@ -401,7 +404,10 @@ mod tests {
             mode: Mode::Physical,
         });
         assert!(close(&fs.cache).try_recv().is_ok());
-        assert!(unawaited.recv().is_ok() && awaited.try_recv().is_err());
+        assert!(
+            unawaited.recv().is_ok()
+                && matches!(awaited.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty))
+        );
     }
 
     /// Fills the late lane of the mount's tenant, whose thread is stuck until the returned sender is dropped. The receiver gets what it runs.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::limits;
+use crate::error::assert_refused;
 use crate::key::Epoch;
 
 /// A storage with a file of its own, whose ledger is elsewhere.
@@ -148,7 +149,7 @@ fn a_file_that_was_taken_away_takes_no_more_records() {
         assert!(!file.covers(&tenant("a"), Generation(1)));
         if copied {
             let untouched = std::fs::read(&path).unwrap();
-            assert!(ledger.submit(&tenant("b"), Mode::Physical, None).is_err());
+            assert_refused(ledger.submit(&tenant("b"), Mode::Physical, None), "taken away");
             assert_eq!(std::fs::read(&path).unwrap(), untouched, "the copy was written to");
         }
         std::fs::rename(&aside, &path).unwrap();

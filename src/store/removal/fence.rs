@@ -220,7 +220,7 @@ mod tests {
         while fence.enter(Epoch(0)).is_ok() {
             std::thread::yield_now();
         }
-        assert!(receiver.try_recv().is_err());
+        assert_eq!(receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
         drop(lease);
         receiver.recv().unwrap();
         closer.join().unwrap();

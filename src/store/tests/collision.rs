@@ -61,7 +61,7 @@ fn the_first_is_gone_for_whoever_holds_its_node() {
     assert_eq!(read(&it.0, a), None);
     assert!(it.0.attr(a).unwrap().is_none());
     assert!(it.0.begin_edit(a).unwrap().is_none());
-    assert!(it.0.set_pinned(a, true).is_err());
+    assert_eq!(it.0.set_pinned(a, true).unwrap_err().kind(), Kind::NotFound);
     it.0.release(a, 1);
     only_b(&it);
 }
@@ -71,7 +71,10 @@ fn removing_the_shadowed_key_leaves_the_other() {
     let it = shadowed();
     let dir = default_dir(&it.0);
     assert_eq!(it.0.unlink(dir, A).unwrap_err().kind(), Kind::NotFound);
-    assert!(it.0.rename((dir, A), (dir, b"elsewhere"), RenameHow::Replace).is_err());
+    assert_eq!(
+        it.0.rename((dir, A), (dir, b"elsewhere"), RenameHow::Replace).unwrap_err().kind(),
+        Kind::NotFound
+    );
     only_b(&it);
 }
 

@@ -212,7 +212,7 @@ fn mooncakes_lock_is_honoured_and_held() {
     let summary = import_from(&bench, dir.path(), &[]).unwrap();
     assert_eq!((summary.imported, told(&summary)), (1, vec![]));
     let _attached = serve().unwrap();
-    assert!(mooncake.try_lock().is_err());
+    assert!(matches!(mooncake.try_lock(), Err(std::fs::TryLockError::WouldBlock)));
 }
 
 #[test]

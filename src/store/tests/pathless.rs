@@ -311,7 +311,7 @@ fn a_tenant_that_holds_one_is_not_empty() {
     bench.unlink(dir, b"a//b").unwrap();
     bench.remove_tenant(b"t").unwrap();
     assert_eq!(bench.index.lock().node_count(), nodes, "nodes leak");
-    assert!(bench.stage(dir, b"late//r", RecordKind::File, owner()).is_err());
+    assert_eq!(bench.stage(dir, b"late//r", RecordKind::File, owner()).unwrap_err().kind(), Kind::NotFound);
     bench.sound();
 }
 
@@ -332,7 +332,7 @@ fn a_removal_takes_them_all() {
         let removal = Pending { scope: scope.clone(), generation: Generation(1), mode };
         bench.remove(&removal).unwrap();
         bench.open_scope(&scope, Generation(1)).unwrap();
-        assert!(bench.publish(&mut begun, false).is_err());
+        assert_eq!(bench.publish(&mut begun, false).unwrap_err().kind(), Kind::Stale);
         drop(begun);
         assert_eq!(bench.attr(id).unwrap().map(|_| ()), None);
         bench.release(id, 1);

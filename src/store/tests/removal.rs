@@ -272,10 +272,13 @@ fn what_was_admitted_before_a_removal_is_stale() {
     }
     assert!(bench.begin_edit(id).unwrap().is_none());
     assert!(bench.open_value(id, None).unwrap().is_none());
-    assert!(bench.truncate(id, 0).is_err());
-    assert!(bench.rename((dir, b"value"), (dir, b"x"), RenameHow::Replace).is_err());
-    assert!(bench.set_pinned(id, true).is_err());
-    assert!(stage(&bench, sub, b"x", b"").is_err(), "its directory is gone");
+    assert_eq!(bench.truncate(id, 0).unwrap_err().kind(), Kind::NotFound);
+    assert_eq!(
+        bench.rename((dir, b"value"), (dir, b"x"), RenameHow::Replace).unwrap_err().kind(),
+        Kind::NotFound
+    );
+    assert_eq!(bench.set_pinned(id, true).unwrap_err().kind(), Kind::NotFound);
+    assert_eq!(stage(&bench, sub, b"x", b"").unwrap_err().kind(), Kind::NotFound, "its directory is gone");
     (&*edited).write_all(b"into nowhere").unwrap();
     bench.end_edit(id, &edited).unwrap();
     bench.release(id, 1);
@@ -366,7 +369,11 @@ fn a_removal_waits_until_its_nodes_are_forgotten() {
         }
     });
     let Ok(Event::Emptied { directories, mut known, forgotten }) = events.recv() else { panic!() };
-    assert!(receiver.try_recv().is_err(), "it goes on before the kernel has forgotten");
+    assert_eq!(
+        receiver.try_recv(),
+        Err(std::sync::mpsc::TryRecvError::Empty),
+        "it goes on before the kernel has forgotten"
+    );
     let mut expected = [sub, value];
     known.sort();
     expected.sort();

@@ -8,6 +8,7 @@ use fail::FailScenario;
 use super::fsck::{LOOK, REPAIR, checked};
 use super::removal::of_tenant;
 use super::*;
+use crate::error::assert_refused;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::os::RenameHow;
 use crate::step::at_calls;
@@ -149,7 +150,9 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         assert_eq!(std::fs::read(file).unwrap(), b"value");
         // The first two of the three phases take seven steps. Until they are over, a put in the exchanged directory
         // must fail.
-        assert!(steps > 7 || put_in(&bench, other, b"k", b"must wait").is_err());
+        if steps <= 7 {
+            assert_refused(put_in(&bench, other, b"k", b"must wait"), "injected at rename.follow");
+        }
         bench.truncate(id, 2).unwrap();
         bench.unlink(from, b"k").unwrap();
         let path = |path: &[u8]| ("default".to_owned(), path.to_vec());
@@ -189,9 +192,9 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     expected.remove(&path(b"to/link"));
     assert_eq!(tree(&bench), expected);
     // The old names cannot be reused, and a record that has not moved yet cannot be replaced.
-    assert!(bench.make_dir(default_dir(&bench), b"from", owner()).is_err());
-    assert!(put_in(&bench, to, b"k", b"new").is_err());
-    assert!(rename(&bench, b"to", b"third").is_err());
+    assert_refused(bench.make_dir(default_dir(&bench), b"from", owner()), "injected at rename.follow");
+    assert_refused(put_in(&bench, to, b"k", b"new"), "injected at rename.follow");
+    assert_refused(rename(&bench, b"to", b"third"), "injected at rename.follow");
     assert_eq!(tree(&bench), expected);
     bench.reopen();
     assert_eq!(tree(&bench), expected, "after a crash");

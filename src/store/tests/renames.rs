@@ -54,7 +54,7 @@ fn a_copy_whose_original_cannot_be_removed_leaves_both() {
     }
     let done = bench.rename((dir, &long(b'1')), (dir, &long(b'2')), RenameHow::Replace);
     assert!(bench.set_immutable(&long(b'1'), false));
-    assert!(done.is_err());
+    assert_eq!(done.unwrap_err().kind(), Kind::Io(libc::EPERM));
     for _ in 0..2 {
         assert_eq!(get(&bench, &long(b'1')).unwrap(), b"value");
         assert_eq!(get(&bench, &long(b'2')).unwrap(), b"value");

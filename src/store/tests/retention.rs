@@ -159,7 +159,8 @@ fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
         bench.set_tenant_quota(&Tenant::default_tenant(), of_tenant.then_some(768 * KIB)).unwrap();
         let retained = retain_all_that_fit(&bench, default_dir(&bench), &VALUE);
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
-        assert!(put(&bench, b"too large", &VALUE.repeat(17)).is_err());
+        let (values, refusal) = if of_tenant { (13, Kind::TenantQuota) } else { (17, Kind::NoSpace) };
+        assert_eq!(put(&bench, b"too large", &VALUE.repeat(values)).unwrap_err().kind(), refusal);
         bench.capacity().keep();
         assert_eq!(names(&bench).len(), retained);
         bench.sound();

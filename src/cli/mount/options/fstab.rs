@@ -248,7 +248,10 @@ mod tests {
         for bad in
             ["bogus", "quota=1G", "f", "foreground", "ready_pipe", "x", "ro=1", "coordinated=x", "=5", "size"]
         {
-            assert!(expanded(bad).is_err(), "{bad}");
+            crate::error::assert_refused(
+                expanded(bad),
+                if bad == "size" { "has no value" } else { "unknown option" },
+            );
         }
     }
 }

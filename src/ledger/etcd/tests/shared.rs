@@ -304,5 +304,5 @@ fn requests_are_told_as_they_are_made() {
     next();
     other.ack(storage, &tenant("a"), Generation(1)).unwrap();
     next();
-    assert!(receiver.try_recv().is_err(), "and of nothing else");
+    assert!(matches!(receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty)), "and of nothing else");
 }

@@ -40,7 +40,7 @@ impl World<'_> {
         let values = self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path);
         let damaged = values.filter(|path| damage(path).unwrap()).cloned().collect();
         let _injector = Injector::start(None, Some(("syncfs", libc::EIO)));
-        assert!(store.sync_names().is_err());
+        assert_eq!(store.sync_names().unwrap_err().errno(), libc::EIO);
         damaged
     }
 
@@ -66,7 +66,7 @@ impl World<'_> {
         let id = node(self.store(), path).unwrap();
         let file = self.store().attribute_file(id).unwrap().unwrap();
         let _injector = Injector::start(None, Some(("fsync", libc::EIO)));
-        assert!(self.store().sync_value(id, &file, false).is_err());
+        assert_eq!(self.store().sync_value(id, &file, false).unwrap_err().errno(), libc::EIO);
     }
 
     /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.
