@@ -84,8 +84,10 @@ impl Fs {
         require(&caller.credentials, WRITE, &attr, self.access_list(who, id)?)?;
         self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
         // The short way notes the caller as a reader. If it fails, the next touch reads the record instead.
-        if seconds > 0 {
-            let _ = self.prolong_retention(caller, id, 0);
+        if seconds > 0
+            && let Err(e) = self.prolong_retention(caller, id, 0)
+        {
+            log::debug!("cannot check who may read a retained key: {e}");
         }
         Ok(())
     }
