@@ -148,7 +148,6 @@ containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
 protectKernelDefaults: true
 authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
 authorization: {mode: AlwaysAllow}
-cgroupsPerQOS: false
 enforceNodeAllocatable: []
 # The nodes cannot pull an image again.
 imageGCHighThresholdPercent: 100

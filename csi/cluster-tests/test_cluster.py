@@ -144,7 +144,7 @@ def test_an_update_on_an_old_kernel_ends_by_itself(old_kernel):
     assert daemon_pid() != daemon
     assert status()["kernel_lacks"] == OLD_KERNEL_LACKS
     for new in get("-n", "fencefs", "pods", "-l", "app=fencefs")["items"]:
-        assert new["status"]["containerStatuses"][0]["restartCount"] == 0
+        assert all(container["restartCount"] == 0 for container in new["status"]["containerStatuses"])
     assert_advances("writer")
     assert_undisturbed()
 

@@ -89,6 +89,16 @@ def reservations():
     return kubectl("-n", "fencefs", "get", "pods", "--selector=app=fencefs-reservation", "--output=name")
 
 
+def assert_daemon_keeps_reserved_weight(node):
+    container = on(node, "sed", "-n", "s/^[0-9]*:cpu://p", f"/proc/{daemon_pid(node)}/cgroup")
+    assert container.startswith("/kubepods/burstable/pod")
+    shares = f"/sys/fs/cgroup/cpu{container}/../cpu.shares"
+    assert on(node, "cat", shares) == "256"
+    # This is what a reload of systemd does.
+    on(node, "tee", shares, text="2")
+    eventually(lambda: on(node, "cat", shares) == "256")
+
+
 def test_engines_on_full_nodes_outlast_upgrades_and_ten_rollbacks():
     fill_cluster_of_0_5_0()
     for values in (TODAYS_IMAGES, "--set=drive.size=70%,podLabels.round=second"):
@@ -117,6 +127,7 @@ def test_helm_3_upgrades_the_chart_then_the_images_and_returns_to_0_5_0():
     before = reservations()
     replace_daemons("upgrade", "fencefs", CHART, "--reuse-values", TODAYS_IMAGES, program=HELM_3)
     assert reservations() == before
+    assert_daemon_keeps_reserved_weight("node1")
     assert {"--max-wait=1s", "--min-free-inodes=10%", "--metrics-listen=[::]:9469"} <= set(status()["options"])
     replace_daemons("rollback", "fencefs", "1", program=HELM_3)
     upgrade(TODAYS_IMAGES)

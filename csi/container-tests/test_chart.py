@@ -59,7 +59,7 @@ def test_each_kind_of_drive_gets_its_path_sizes_and_preparation(values, path, si
         assert pod["containers"][0]["image"].startswith("mine:5000/team/fencefs") and pod["imagePullSecrets"] == [{"name": "pull"}]
     assert [word for word in daemon["containers"][0]["args"] if word.startswith(("--size", "--min-free", INODES))] == sizes
     drive = [path] if prepared is None else [*prepared, f"--mount-parent={parent}", path]
-    preparing = [container["args"] for container in daemon.get("initContainers", []) + daemon["containers"][1:]]
+    preparing = [container["args"] for container in daemon.get("initContainers", []) + daemon["containers"][1:-1]]
     assert preparing == ([] if prepared is None else [["prepare-node", option, *drive] for option in ("--may-fail", "--stay")])
     assert ("--serve-without-drive" in daemon["containers"][0]["args"]) == (prepared is not None)
     assert [name for _, name in erasing] == ["fencefs", "critical-pods", "fencefs-erase", "fencefs-erase-check"]
@@ -147,6 +147,13 @@ def test_a_limit_without_a_request_is_reserved():
     assert pod_of(rendered, "fencefs-reservation")["containers"][0]["resources"] == {"requests": {"cpu": 0, "memory": "8Gi"}}
 
 
+@pytest.mark.parametrize(("value", "millicores"), [("requests.cpu=0.7", ["700"]), ("limits.cpu=2", ["2000"]), ("requests.cpu=0m", [])])
+def test_the_daemons_pod_is_burstable_and_gets_the_reserved_weight(value, millicores):
+    _, *helpers = pod_of(render(f"daemon.resources.requests.cpu=null,daemon.resources.{value}"), "fencefs")["containers"]
+    assert [helper["env"][-1]["value"].split()[-1] for helper in helpers] == millicores
+    assert all(helper["resources"]["limits"]["memory"] for helper in helpers)
+
+
 def test_an_unused_monitoring_label_may_have_any_name():
     assert render("monitoring.labels.Team/name=mine") == render("erase=false")
 
@@ -171,8 +178,8 @@ def test_the_usual_values_reach_the_pods():
         assert pod["priorityClassName"] == "mine" and pod["securityContext"] == {"seLinuxOptions": {"type": "spc_t"}}
         assert at_once in rendered["DaemonSet", name]["spec"]["updateStrategy"]["rollingUpdate"].values()
         containers += pod["containers"]
-    assert [container["image"].partition("@")[2] for container in containers] == digests
-    assert [container["resources"]["requests"]["cpu"] for container in containers] == [2, "0", 3, 3]
+    assert [container["image"].partition("@")[2] for container in containers] == [digests[0], digests[1], *digests[1:]]
+    assert [container["resources"]["requests"]["cpu"] for container in containers] == [2, "0", "0", 3, 3]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ use crate::driver::{Bell, Driver, VolumeLocks};
 use crate::error::{LastingFailures, Result, missing, os_error};
 use crate::leftovers::{self, ChartDrive};
 use crate::shared::SharedClaims;
-use crate::{adapters, drive, mount_table, parameters, repair, server};
+use crate::{adapters, cpu_weight, drive, mount_table, parameters, repair, server};
 
 /// Serve the tenants of a fencefs mount as Kubernetes volumes
 #[derive(Parser)]
@@ -74,6 +74,16 @@ enum Command {
     },
     /// Do nothing until SIGTERM. The chart runs this in the pod that reserves the daemon's memory
     Idle,
+    /// Keep a pod's CPU weight at least as high as a request of MILLICORES would make it. A failure is only
+    /// logged
+    KeepCpuWeight {
+        /// The path of the node's /sys/fs/cgroup
+        cgroups: PathBuf,
+        /// The pod's metadata.uid
+        pod_uid: String,
+        /// The request, in thousandths of a core
+        millicores: u64,
+    },
     /// Copy the Python package with the engines' adapters into DIRECTORY
     CopyAdapters {
         /// Where to copy the package: a volume that the engine has in its PYTHONPATH
@@ -214,6 +224,9 @@ pub fn run() -> ExitCode {
             bind_claims(driver_name, kubeconfig.as_deref())
         }
         Some(Command::Idle) => new_runtime().and_then(run_until_signal),
+        Some(Command::KeepCpuWeight { cgroups, pod_uid, millicores }) => {
+            cpu_weight::keep(&cgroups, &pod_uid, millicores)
+        }
         Some(Command::CopyAdapters { directory, from }) => adapters::copy(&from, &directory),
         None => args.serve.ok_or_else(|| missing("--endpoint")).and_then(start),
     };

@@ -12,7 +12,7 @@
 //! | `binder` | the PersistentVolumes of shared claims, for the whole cluster |
 //! | `shared`, `sub_paths`, `publication` | resizing and clearing shared claims; a pod's `subPath`; making a lost volume again |
 //! | `leftovers` | the stores that erasing has missed |
-//! | `drive`, `adapters` | the commands of the chart's and the engines' init containers |
+//! | `drive`, `cpu_weight`, `adapters` | the commands of the chart's and the engines' helper containers |
 //! | `mirror`, `new_volume` | watched copies of Kubernetes objects; the volume for a shared claim |
 //! | `api`, `devices` | the Kubernetes API; blank drives |
 //! | `driver`, `objects` | settings and per-volume locks; what is kept of volumes and claims |
@@ -43,6 +43,7 @@ mod capability;
 mod cli;
 mod control;
 mod controller;
+mod cpu_weight;
 mod devices;
 mod drive;
 mod driver;

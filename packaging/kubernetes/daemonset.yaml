@@ -119,6 +119,20 @@ spec:
             - name: drive
               mountPath: /drive
               readOnly: true
+        # Gives this pod the CPU weight of the 250m that reservation.yaml requests.
+        - name: cpu-weight
+          image: fencefs-csi:0.5.0
+          # Version 0.5.0 ignores FENCEFS_CSI_COMMAND, and idles with these arguments.
+          args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
+          env:
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+            - {name: FENCEFS_CSI_COMMAND, value: "keep-cpu-weight /proc/1/root/sys/fs/cgroup $(POD_UID) 250"}
+          # The limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
+          resources:
+            requests: {cpu: "0", memory: "0"}
+            limits: {memory: 128Mi}
+          securityContext:
+            privileged: true
       volumes:
         - name: fuse
           hostPath:

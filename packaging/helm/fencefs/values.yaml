@@ -86,11 +86,12 @@ drive:
 
 daemon:
   # The daemon's resources. The pod fencefs-reservation makes the requests, so that an upgrade needs no room.
+  # The daemon's pod still gets the CPU weight of the request.
   # Request 300 bytes of memory for each key in the store. 4Gi is enough for about 14 million keys.
   # There are no limits, because every pod that opens a cached file waits for the daemon.
   resources:
     requests: {cpu: 250m, memory: 4Gi}
-  # Requests of the daemon's own pod. Without `cpu`, the daemon has the lowest weight while all cores are busy.
+  # Requests of the daemon's own pod. Set `cpu` only if the container cpu-weight warns, or with images of 0.5.0.
   # An upgrade preempts another pod on each node that has less than these requests left.
   ownRequests: {}
   # How long calls wait while the store is being opened, after a crash or in an upgrade (--max-wait).

@@ -25,7 +25,11 @@ arguments must suit 0.5.0. It ignores the variable, and idles as a driver that n
 */}}
 {{- define "fencefs.commandOrIdle" -}}
 args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
-env: [{name: FENCEFS_CSI_COMMAND, value: {{ quote . }} }]
+env:
+  {{- if contains "$(POD_UID)" . }}
+  - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+  {{- end }}
+  - {name: FENCEFS_CSI_COMMAND, value: {{ quote . }} }
 {{- end }}
 
 {{- define "fencefs.daemonImage" -}}
@@ -134,6 +138,15 @@ missing request from the limit or from a LimitRange. So a request that is not gi
 {{- if hasKey . "ephemeral-storage" }}{{ $_ := set $zeros "ephemeral-storage" "0" }}{{ end }}
 {{- end }}
 {{- set $resources "requests" (merge (include "fencefs.withoutNulls" $given.requests | fromJson) $zeros) | toJson }}
+{{- end }}
+
+{{/* The requests that are reserved for the daemon, as JSON. As in Kubernetes, a limit without a request is also the request. */}}
+{{- define "fencefs.reserved" -}}
+{{- $requests := include "fencefs.withoutNulls" (.Values.daemon.resources).requests | fromJson }}
+{{- range $name, $limit := include "fencefs.withoutNulls" (.Values.daemon.resources).limits | fromJson }}
+{{- if not (hasKey $requests $name) }}{{ $_ := set $requests $name $limit }}{{ end }}
+{{- end }}
+{{- toJson $requests }}
 {{- end }}
 
 {{/* A quantity such as 250m or 4Gi, as a plain number. */}}

@@ -139,6 +139,19 @@ spec:
         {{- if $hasOwnDrive }}
         {{- include "fencefs.driveContainer" (list . "drive" "prepare-node" "--stay") | nindent 8 }}
         {{- end }}
+        {{- $cores := include "fencefs.number" ((include "fencefs.reserved" . | fromJson).cpu | default 0) }}
+        {{- with mulf $cores 1000 | ceil | int64 }}
+        # Gives this pod the CPU weight of the reservation's request.
+        - name: cpu-weight
+          image: {{ include "fencefs.driverImage" $ }}
+          {{- include "fencefs.commandOrIdle" (printf "keep-cpu-weight /proc/1/root/sys/fs/cgroup $(POD_UID) %d" .) | nindent 10 }}
+          # The limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
+          resources:
+            requests: {cpu: "0", memory: "0"}
+            limits: {memory: 128Mi}
+          securityContext:
+            privileged: true
+        {{- end }}
       volumes:
         - name: fuse
           hostPath:

@@ -8,11 +8,7 @@ description: Pods of fencefs that wait for room, and preempt nobody.
 value: 0
 preemptionPolicy: Never
 {{- if not .Values.erase }}
-{{- $requests := include "fencefs.withoutNulls" (.Values.daemon.resources).requests | fromJson }}
-{{- /* As in Kubernetes, a limit without a request is also the request. */}}
-{{- range $name, $limit := include "fencefs.withoutNulls" (.Values.daemon.resources).limits | fromJson }}
-{{- if not (hasKey $requests $name) }}{{ $_ := set $requests $name $limit }}{{ end }}
-{{- end }}
+{{- $requests := include "fencefs.reserved" . | fromJson }}
 {{- /*
 While a pod is replaced, a Pending pod can take its room. So an image that works stays until the registry changes.
 The update strategy OnDelete would make Helm 4's --wait time out.

@@ -1,0 +1,76 @@
+//! Gives the daemon's pod the CPU weight of the request that the reservation's pod makes for it.
+//!
+//! Only the pod's own cgroup changes. Its other containers are idle, so their weights do not matter. The
+//! weight of its parent, the cgroup of all Burstable pods, already counts the reservation's request.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, thread};
+
+use tonic::Status;
+
+use crate::error::{LastingFailures, Result, os_error};
+
+/// kubelet sets the weight when it makes the cgroup, but `systemctl daemon-reload` can set it back.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// A pod's cgroup is three levels below kubelet's cgroupRoot.
+const MAX_DEPTH: usize = 6;
+
+/// Never returns, since a container that exits would make the daemon's pod unready.
+pub(crate) fn keep(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
+    let pod = find_pod(cgroups, pod_uid);
+    let mut failures = LastingFailures::default();
+    loop {
+        let raised = pod.clone().and_then(|pod| raise(&pod, millicores));
+        failures.log("calls can be slow on a busy node unless you set daemon.ownRequests.cpu", [raised]);
+        thread::sleep(INTERVAL);
+    }
+}
+
+/// Searches by name, because /proc/self/cgroup lacks the path if the container has a cgroup namespace.
+fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
+    let cgroupfs_name = format!("pod{uid}");
+    let systemd_suffix = format!("-pod{}.slice", uid.replace('-', "_"));
+    let is_v2 = cgroups.join("cgroup.controllers").exists();
+    let mut level = vec![if is_v2 { cgroups.to_owned() } else { cgroups.join("cpu") }];
+    for _ in 0..MAX_DEPTH {
+        level = level.iter().flat_map(|parent| children(parent)).collect();
+        for cgroup in &level {
+            if cgroup.ends_with(&cgroupfs_name) || cgroup.to_string_lossy().ends_with(&systemd_suffix) {
+                return Ok(cgroup.clone());
+            }
+        }
+    }
+    Err(Status::not_found(format!("found no cgroup of the pod {uid} in {}", cgroups.display())))
+}
+
+/// Ignores errors, since other cgroups may vanish during the search.
+fn children(cgroup: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(cgroup).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
+}
+
+/// Converts the request as kubelet does for a pod.
+fn raise(pod: &Path, millicores: u64) -> Result<()> {
+    let shares = (millicores.saturating_mul(1024) / 1000).clamp(2, 262_144);
+    let v1_file = pod.join("cpu.shares");
+    if v1_file.exists() {
+        raise_file(&v1_file, shares)
+    } else {
+        raise_file(&pod.join("cpu.weight"), 1 + (shares - 2) * 9999 / 262_142)
+    }
+}
+
+fn raise_file(file: &Path, wanted: u64) -> Result<()> {
+    let name = file.display();
+    let text = fs::read_to_string(file).map_err(|e| os_error(format!("cannot read {name}"), e))?;
+    let current: u64 =
+        text.trim().parse().map_err(|_| Status::internal(format!("{name} holds no number")))?;
+    if current < wanted {
+        fs::write(file, wanted.to_string()).map_err(|e| os_error(format!("cannot write {name}"), e))?;
+        log::info!("raised {name} from {current} to {wanted}");
+    } else {
+        log::debug!("left {name} at {current}");
+    }
+    Ok(())
+}
