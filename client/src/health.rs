@@ -1,6 +1,9 @@
 //! A drive's state, derived from its system calls: which have not returned, and which have failed.
 //!
 //! Time is counted in the watchdog's ticks, so that a pause of this process is not blamed on a drive.
+//!
+//! If a disk has failed but its daemon still answers without a stand-in, its keys are plain misses until puts
+//! to that drive fail.
 
 use std::collections::BTreeMap;
 use std::io::{Error, Result};

@@ -1,4 +1,8 @@
-"""Plug-ins that vLLM and SGLang call as they start. The engines import an adapter only after they have loaded the model."""
+"""Plug-ins that vLLM and SGLang call as they start. The engines import an adapter only after they have loaded the model.
+
+So the plug-ins check an untested release at once if the command line names the adapter. If it is
+configured in a file or through Python, the check comes only after the model is loaded.
+"""
 
 import contextlib
 import functools

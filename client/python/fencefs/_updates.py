@@ -6,6 +6,9 @@
 - A return to the first files, with no other blocks in memory, returns to the first namespace.
 - Anything else gives a private namespace: a trainer's weights, files that change during the update, old blocks in memory, a failed
   update, a request that is served with discarded weights, and any update under a backend that SGLang has attached after its start.
+
+If the mount is down at a change of namespace, the engine serves without the disk, and the adapter tries
+again every 10 s. A `namespace` of the user's own stays through every update.
 """
 
 import contextlib

@@ -1,4 +1,9 @@
-"""Watches vLLM's engine core for new weights and for LoRA adapters, since vLLM tells a tier of neither."""
+"""Watches vLLM's engine core for new weights and for LoRA adapters, since vLLM tells a tier of neither.
+
+After an `update_config` that changes more than the model's path, every update gives a private namespace.
+So it does after a call that may have changed the model, even if the weights are reloaded.
+A `tag` excuses a function that is passed to `apply_model` or `collective_rpc`.
+"""
 
 import contextlib
 import functools
@@ -26,11 +31,9 @@ _HARMLESS_CALLS = frozenset("""
 # The names of methods and functions that are updates of the weights.
 _CHANGES_WEIGHTS = re.compile(r"_*(update|reload|load|reset|sync)_\w*(weights\w*|weight|params?)|finish_weight_update")
 
-
 def _wrap(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
     """Keeps the method's signature, by which the engine core decodes the arguments."""
     return functools.update_wrapper(functools.partial(wrapper, method), method)
-
 
 def _only_model(overrides: Any) -> str | None:
     """The model that the argument of `update_config` names, if it changes nothing else."""
@@ -38,7 +41,6 @@ def _only_model(overrides: Any) -> str | None:
         case {"model_config": {"model": str(model), **other_options}, **other_sections} if not (other_options or other_sections):
             return model
     return None
-
 
 class EngineWeights:
     """Made while vLLM creates the tier. It wraps public methods of the engine core that is doing so.

@@ -2,6 +2,10 @@
 
 The samples of a safetensors file are its header and at least 512 bytes from the middle of every tensor. For 139,000 tensors, as Kimi K2
 has, that takes 1.0 to 1.5 s, or 2 to 3 s with a cold page cache (sparse files, an idle virtual machine with an AMD EPYC processor).
+
+Reading all weights would take too long. The identity also covers the whole of the model's configuration,
+of its settings for quantisation and preprocessors, of its `.py` files, and of the KV scales that SGLang's
+`--quantization-param-path` names. A change of any other file is not noticed.
 """
 
 import collections

@@ -3,6 +3,9 @@
 //! The deadline is an extended attribute of the record, and the record's pin flag stays clear. So a release that knows no
 //! retentions sees an ordinary key. A retention that is over is ended in the index alone, and its attribute is ignored from
 //! then on. Records are checked for the attribute only if a mark on the data directory says that some may have it.
+//!
+//! The limit is checked and the node is pinned under one hold of the index lock. A staged value gets only the
+//! attribute, and is checked when it is published. The keeper unpins the due nodes in batches.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;

@@ -32,6 +32,9 @@
 //!   beyond the tenant's share of keys can be evicted.
 //! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
+//!
+//! A tenant's share of keys follows its quota: a tenth of the store's quota gives a tenth of `--max-keys`, or
+//! of the inodes.
 
 use std::time::Instant;
 
