@@ -150,6 +150,9 @@ fn a_command_names_a_scan_and_waits_while_it_advances() {
     let mut command = Command::new(BINARY);
     command.arg("status").arg(&link).stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
     let mut status = command.spawn().unwrap();
+    let mut removal = Command::new(BINARY);
+    removal.arg("remove-all").arg(&link).args(["--global", "--timeout=1s"]).stderr(Stdio::null());
+    let mut removal = removal.spawn().unwrap();
     let mut count = 0;
     let has_waited = wait_until(2 * LONGEST, || {
         count += 1;
@@ -158,6 +161,8 @@ fn a_command_names_a_scan_and_waits_while_it_advances() {
         rustix::fs::setxattr(m.store.join("lock"), "user.fencefs.progress", note.as_bytes(), flags).unwrap();
         fs::read_to_string(&said).unwrap().matches("scan or hand-over; records: ").count() >= 2
     });
+    let has_timed_out = removal.try_wait().unwrap().is_some();
     drop(stopped);
+    assert!(!removal.wait().unwrap().success() && has_timed_out, "--timeout also holds in a scan");
     assert!(status.wait().unwrap().success() && has_waited, "{}", fs::read_to_string(&said).unwrap());
 }

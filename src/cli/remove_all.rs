@@ -91,7 +91,7 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
         complain("say what to remove: give --tenant NAME, a tenant's directory, or --global");
         return Err(Stop::Status(2));
     };
-    let mut control = ControlClient::open(&args.mountpoint, limit)?;
+    let mut control = open_control(args, limit)?;
     let mut progress = progress_of(&scope, args);
     let mut advances = || args.timeout.is_none() && progress.advances();
     let asked = control.ask_while::<RemovalRequest>(&command(&scope, args)?, limit, &mut advances);
@@ -160,13 +160,18 @@ fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<
     Err(Stop::Status(e.exit_status()))
 }
 
+/// `--timeout` also ends a wait for a scan.
+fn open_control(args: &RemoveAllArgs, limit: Duration) -> Result<ControlClient> {
+    ControlClient::open_with(&args.mountpoint, limit, args.timeout.is_none())
+}
+
 /// The scope as the control file takes it; `None` if neither an option nor the path names one.
 fn scope(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
     match &args.tenant {
         Some(tenant) => Some(format!("tenant={tenant}")),
         None if args.global => Some("scope=global".to_owned()),
         None => {
-            let control = ControlClient::open(&args.mountpoint, limit);
+            let control = open_control(args, limit);
             let reply = control.and_then(|mut control| control.ask::<quota::Limits>("quota"));
             let reply = reply.inspect_err(|e| complain(&e.to_string())).ok()?;
             reply.tenant.as_ref().map(|tenant| format!("tenant={tenant}"))
@@ -194,7 +199,7 @@ fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
 fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Result<Reply<RemovalRequest>> {
     let (limit, mut since) = (args.timeout.unwrap_or(STALL_WAIT), Instant::now());
     let left = |since: Instant| limit.saturating_sub(since.elapsed()).max(LEAST_WAIT);
-    let mut control = ControlClient::open(&args.mountpoint, left(since))?;
+    let mut control = open_control(args, left(since))?;
     let generation @ 1.. = asked.generation else {
         return Err(Error::new(Kind::Corrupt, "the daemon's reply has no generation number"));
     };
@@ -212,7 +217,7 @@ fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Res
                 if args.timeout.is_some() && since.elapsed() >= limit {
                     return Ok(last);
                 }
-                let Ok(reopened) = ControlClient::open(&args.mountpoint, time_left) else { return Err(e) };
+                let Ok(reopened) = open_control(args, time_left) else { return Err(e) };
                 control = reopened;
                 continue;
             }

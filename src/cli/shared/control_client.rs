@@ -53,7 +53,13 @@ impl<T> std::ops::Deref for Reply<T> {
 impl ControlClient {
     /// Opens the control file of the mount (or of the tenant's directory) at `mountpoint`. That, and each reply, may take `limit`.
     pub(in crate::cli) fn open(mountpoint: &Path, limit: Duration) -> Result<Self> {
+        Self::open_with(mountpoint, limit, true)
+    }
+
+    /// The same. Progress in the store's start or stop renews the limit only if the client `awaits_store`.
+    pub(in crate::cli) fn open_with(mountpoint: &Path, limit: Duration, awaits_store: bool) -> Result<Self> {
         let mut relay = Relay::start(Task::Control, [mountpoint])?;
+        relay.awaits_store = awaits_store;
         relay.hear::<()>(limit, mountpoint)?.map_err(|e| no_mount(mountpoint, e))?;
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
     }

@@ -73,7 +73,7 @@ pub(in crate::cli) struct Relay {
     /// An answer did not come. It may come yet, and would be taken for another's.
     is_behind: bool,
     /// Whether progress in the store's start or stop renews a time limit.
-    awaits_store: bool,
+    pub(super) awaits_store: bool,
 }
 
 /// Follows the start or stop of a mount's store. That takes a second relay, because the disk may hang.
