@@ -56,6 +56,7 @@ fn after_a_crash_a_value_is_lent_only_once_an_open_has_verified_it() {
     std::fs::write(m.record_of("damaged"), b"x").unwrap();
     m.crash();
     a.run("channel = Channel(M); assert channel.read(['k']) == channel.read(['damaged']) == ['EAGAIN']");
+    assert_eq!(m.status()["tenants"][0]["refused_loans"]["unverified"], 2);
     a.run("assert read(M + '/k') == b'v' and channel.read(['k']) == [b'v']");
     a.run("assert [outcome(read, M + '/damaged')] == channel.read(['damaged']) == ['ENOENT']");
 }
@@ -88,6 +89,21 @@ fn a_borrower_needs_the_permissions_of_an_open() {
     a.run(
         "assert outcome(channel.read, ['k'], 'closed') == outcome(look_up, M + '/closed', ['k']) == 'EACCES'",
     );
+}
+
+#[test]
+fn the_status_and_doctor_say_why_values_were_not_lent() {
+    let Some(m) = lending(Builder::new()) else { return };
+    let mut a = client(&m);
+    let said_by = |command: &str| fencefs([command.as_ref(), m.mnt.as_os_str()]).stdout;
+    a.run("write(M + '/open', b'v'); os.umask(0o077); write(M + '/private', b'v'); channel = Channel(M)");
+    a.run("assert channel.read(['open']) == [b'v']");
+    assert!(said_by("doctor").contains("ok       lending  on"));
+    a.run("assert channel.read(['private']) == ['EAGAIN']");
+    assert_eq!(m.status()["tenants"][0]["refused_loans"]["private"], 1);
+    assert!(said_by("status").contains("gets of default: the value was stored without read permission"));
+    let said = said_by("doctor");
+    assert!(said.contains("warning  lending") && said.contains("umask 022"), "{said}");
 }
 
 #[test]

@@ -189,6 +189,7 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
         evicted_unread_bytes: counts.traffic.evicted_unread_bytes,
         eviction_age_seconds: counts.traffic.eviction_age_seconds.summary(),
         refused_retentions: counts.traffic.refused_retentions,
+        refused_loans: counts.traffic.refused_loans,
     }
 }
 

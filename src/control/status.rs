@@ -63,6 +63,7 @@ use serde::{Deserialize, Serialize};
 
 use super::removals::Serving;
 use crate::os::kernel::Feature;
+use crate::store::refused_loans::RefusedLoans;
 use crate::store::served::ServedReport;
 use crate::store::sizing::SizingReport;
 use crate::store::traffic::AgeSummary;
@@ -255,6 +256,11 @@ pub(crate) struct TenantEntry {
     /// How many requests to retain keys found no room in this tenant, since the daemon started. A request to
     /// the daemon counts once, however many keys it names. An adapter makes several requests for one prompt.
     pub(crate) refused_retentions: u64,
+    /// How often the daemon has refused to lend to the client library since it started, by reason: `private` for a
+    /// value that others may not read, `client` for a program with a dangerous capability or in a PID namespace that
+    /// the daemon cannot see, `attached`, and `unverified` for a checksum after a crash. The library makes many gets
+    /// by path after one refusal.
+    pub(crate) refused_loans: RefusedLoans,
 }
 
 /// The member `attached`.

@@ -9,6 +9,8 @@ use crate::cli::shared::table::{counted, now_ms, since};
 use crate::cli::shared::unit_file;
 use crate::os::kernel::Feature;
 use crate::printable::shell_word;
+use crate::store::refused_loans::LoanRefusal;
+use crate::store::status::OPENING;
 
 /// More misses than people cause by hand.
 const ENGINE_MISSES: u64 = 20;
@@ -35,13 +37,36 @@ pub(super) fn kernel(live: &Live) -> Finding {
 }
 
 /// Only the client library borrows descriptors, so a mount that cannot lend is no problem.
-pub(super) fn lending(live: &Live) -> Option<Finding> {
-    let serving = live.status.serving.as_ref()?;
+pub(super) fn lending(live: &Live) -> Vec<Finding> {
+    let Some(serving) = &live.status.serving else { return Vec::new() };
+    let mut found = Vec::new();
+    for (_, tenant) in live.tenants() {
+        found.extend(tenant.refused_loans.reasons().map(|why| refused_loans(&tenant.name, why)));
+    }
     let why = serving.lending_off_reason.as_deref().unwrap_or_default();
-    Some(ok(match serving.lending? {
-        true => "on, so the client library's gets bypass the daemon".to_owned(),
-        false => format!("off, so the client library's gets are slower: {why}"),
-    }))
+    match serving.lending {
+        Some(true) if found.is_empty() => vec![ok("on, so the client library's gets bypass the daemon")],
+        Some(false) => vec![ok(format!("off, so the client library's gets are slower: {why}"))],
+        _ => found,
+    }
+}
+
+fn refused_loans(tenant: &str, why: LoanRefusal) -> Finding {
+    let message = format!(
+        "on, but gets of tenant {tenant} have gone without it since the daemon started: {}",
+        why.describe()
+    );
+    match why {
+        LoanRefusal::Private => warning(
+            message,
+            "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a reload clears this warning",
+        ),
+        LoanRefusal::Client => warning(
+            message,
+            "take those capabilities from the engine, and run the daemon in the host's PID namespace",
+        ),
+        LoanRefusal::Attached | LoanRefusal::Unverified => ok(message),
+    }
 }
 
 pub(super) fn state(live: &Live) -> Vec<Finding> {
@@ -56,7 +81,7 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
             format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
             "see the kernel's log; unmount, repair or replace the drive, and mount again",
         ),
-        "opening" => warning(
+        OPENING => warning(
             format!("a stand-in serves, since {}", status.stand_in.as_deref().unwrap_or_default()),
             "wait; until the store is open, gets miss, puts fail and removals wait",
         ),

@@ -219,6 +219,11 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
             "lending",
             serving.lending.map(|on| if on { "on".to_owned() } else { format!("off: {why_off}") }),
         );
+        for tenant in &status.tenants {
+            for why in tenant.refused_loans.reasons() {
+                row("not lent", Some(format!("gets of {}: {}", one_line(&tenant.name), why.describe())));
+            }
+        }
         let awake = match serving.keeps_awake {
             KeepAwake::All => "; bursts keep all processors awake",
             KeepAwake::EventLoop => "; one polls after a request",

@@ -40,7 +40,7 @@ impl Fs {
     /// stops at the first name that needs its path.
     pub(in crate::fuse) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
-        let (through, channel) = (self.channels.handles_for(who)?, self.channels.get(number)?);
+        let (through, channel) = (self.handles_for(who, ino)?, self.channels.get(number)?);
         let ((dir, credentials), opener) = (self.searched(who, ino)?, self.opens.processes.opener(who));
         let lend = |id| {
             self.store.lend_value(id, opener, through, |file: &File, attr| {

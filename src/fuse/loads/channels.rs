@@ -26,6 +26,7 @@ use crate::fuse::reply::Answer;
 use crate::fuse::virtual_files::VirtualIno;
 use crate::os::lending::{self, Users};
 use crate::os::{Handles, process};
+use crate::store::refused_loans::LoanRefusal;
 use crate::sync::{Mutex, spawn};
 
 /// How long a listener waits for its client.
@@ -93,14 +94,6 @@ fn send(socket: &OwnedFd, files: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
 }
 
 impl Channels {
-    /// Opens records for a caller, if it may borrow them.
-    pub(super) fn handles_for(&self, who: Caller) -> Result<&Arc<Handles>> {
-        let handles = self.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
-        let why =
-            "the caller cannot be identified, or has a capability that would let it misuse a descriptor";
-        lending::may_borrow(who.tid).then_some(handles).ok_or_else(|| Error::new(Kind::NotPermitted, why))
-    }
-
     pub(super) fn get(&self, number: u64) -> Result<Arc<Channel>> {
         match self.all.lock().get(&number) {
             Some((_, Stage::Open(channel))) => Ok(Arc::clone(channel)),
@@ -176,9 +169,20 @@ impl Fs {
             .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
+    /// Opens records for a caller in the directory `ino`, if it may borrow them.
+    pub(super) fn handles_for(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
+        let handles =
+            self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
+        if !lending::may_borrow(who.tid) {
+            self.store.count_refused_loan(self.inodes.node_or_nowhere(ino), LoanRefusal::Client);
+            return Err(Error::new(Kind::NotPermitted, LoanRefusal::Client.describe()));
+        }
+        Ok(handles)
+    }
+
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
     pub(in crate::fuse) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
-        let home = self.channels.handles_for(who).and_then(|_| self.store.home_of(self.inodes.node(ino)?));
+        let home = self.handles_for(who, ino).and_then(|_| self.store.home_of(self.inodes.node(ino)?));
         let number = match home.and_then(|home| self.channels.begin(home.number)) {
             Ok(number) => number,
             Err(e) => return reply.answer(Err(e)),

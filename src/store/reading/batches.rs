@@ -9,6 +9,7 @@ use crate::os::{Attr, Handles};
 use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
+use crate::store::refused_loans::LoanRefusal;
 
 impl Store {
     /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a directory, a
@@ -30,7 +31,7 @@ impl Store {
         Ok(is_there.then_some(id))
     }
 
-    /// Like [`Store::open_value`], but opens the record `through` a lending mount, if `may_read` allows it. Counts nothing on a failure.
+    /// Like [`Store::open_value`], but opens the record `through` a lending mount, if `may_read` allows it. A failure counts no hit.
     pub(crate) fn lend_value(
         &self,
         id: NodeId,
@@ -41,21 +42,35 @@ impl Store {
         let refused = || Error::new(Kind::Unsupported, "the value must be opened by its path");
         // A request that verified many checksums would take so long that its client would take the drive for stalled.
         if self.prepares_first(id, false) {
+            self.count_refused_loan(id, LoanRefusal::Unverified);
             return Err(refused());
         }
         let Some((locked, value)) = self.open_checked(id)? else { return Ok(None) };
-        if self.records().is_attached(id)
-            || value.attr.uid == *MAPPED_ID
-            || self.index.lock().linked(id)?.writers > 0
-        {
+        if self.records().is_attached(id) {
+            self.count_refused_loan(id, LoanRefusal::Attached);
+            return Err(refused());
+        }
+        if value.attr.uid == *MAPPED_ID || self.index.lock().linked(id)?.writers > 0 {
             return Err(refused());
         }
         may_read(&value.file, value.attr)?;
         // After the record's deletion, the node's handle is the only way to ask about it.
         let handle = self.records().note_handle(id, &value.file);
-        let lent = through.open(handle)?.ok_or_else(refused)?;
+        let opened = through.open(handle);
+        // In the lending mount, the daemon has only the rights of others.
+        if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
+            self.count_refused_loan(id, LoanRefusal::Private);
+        }
+        let lent = opened?.ok_or_else(refused)?;
         self.count_open(&locked, &value, opener, true);
         Ok(Some(lent))
+    }
+
+    /// Counts a refusal for the tenant of a value or directory.
+    pub(crate) fn count_refused_loan(&self, id: NodeId, why: LoanRefusal) {
+        if let Ok(home) = self.home_of(id) {
+            self.index.lock().traffic.count_refused_loan(home.number, why);
+        }
     }
 
     /// Reads from the disk what [`Store::lend_value`] needs: the record's inode, and the block in which the kernel looks for an ACL.

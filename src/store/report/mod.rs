@@ -4,6 +4,7 @@ mod check;
 pub mod counters;
 pub(super) mod errors;
 pub(super) mod events;
+pub(crate) mod refused_loans;
 pub(crate) mod served;
 pub(crate) mod sizing;
 pub mod status;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
+use super::refused_loans::{LoanRefusal, RefusedLoans};
 use crate::os::Timespec;
 use crate::store::evict::Slot;
 use crate::tables::Sparse;
@@ -70,6 +71,7 @@ pub(crate) struct TenantTraffic {
     pub(crate) eviction_age_seconds: AgeHistogram,
     /// The retentions for which the tenant had no room. A batch of keys counts once.
     pub(crate) refused_retentions: u64,
+    pub(crate) refused_loans: RefusedLoans,
 }
 
 /// The traffic of all tenants, and which values have had no hit yet.
@@ -101,6 +103,10 @@ impl Traffic {
 
     pub(in crate::store) fn count_refused_retention(&mut self, tenant: u32) {
         self.by_tenant_number.entry(tenant).or_default().refused_retentions += 1;
+    }
+
+    pub(in crate::store) fn count_refused_loan(&mut self, tenant: u32, why: LoanRefusal) {
+        self.by_tenant_number.entry(tenant).or_default().refused_loans.count(why);
     }
 
     /// Adds to the bytes that a tenant has written.

@@ -1,0 +1,59 @@
+//! Counts the reasons for which a daemon that lends has made the client library open values by their paths.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoanRefusal {
+    Private,
+    Client,
+    Attached,
+    Unverified,
+}
+
+impl LoanRefusal {
+    /// The reason, for people.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            LoanRefusal::Private => {
+                "the value was stored without read permission for others, as under umask 077"
+            }
+            LoanRefusal::Client => {
+                "the client has CAP_DAC_READ_SEARCH or CAP_LEASE, or the daemon cannot see it"
+            }
+            LoanRefusal::Attached => "the value is in the attached directory",
+            LoanRefusal::Unverified => "the value's checksum was not verified since a crash",
+        }
+    }
+}
+
+/// The member `refused_loans` of a tenant's status.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RefusedLoans {
+    private: u64,
+    client: u64,
+    attached: u64,
+    unverified: u64,
+}
+
+impl RefusedLoans {
+    pub(super) fn count(&mut self, why: LoanRefusal) {
+        match why {
+            LoanRefusal::Private => self.private += 1,
+            LoanRefusal::Client => self.client += 1,
+            LoanRefusal::Attached => self.attached += 1,
+            LoanRefusal::Unverified => self.unverified += 1,
+        }
+    }
+
+    /// The reasons that have occurred.
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = LoanRefusal> {
+        let all = [
+            (LoanRefusal::Private, self.private),
+            (LoanRefusal::Client, self.client),
+            (LoanRefusal::Attached, self.attached),
+            (LoanRefusal::Unverified, self.unverified),
+        ];
+        all.into_iter().filter(|(_, count)| *count > 0).map(|(why, _)| why)
+    }
+}
