@@ -62,9 +62,9 @@ fn a_container_starts_during_the_first_scan_and_goes_on_afterwards() {
 fn calls_that_a_miss_would_answer_wrongly_wait_and_hold_up_nobody() {
     with_slow_store(
         r#"start; becomes ready; mkdir -p $M/a/b $M/empty $R/listed $R/cleared $R/pool; $F quota $R --tenant pool 9MiB --evict never
-           for key in $M/flat $M/a/b/deep $M/spared $R/{listed,cleared,pool}/key; do echo old > $key; done
+           for key in $M/flat $M/a/b/deep $M/a/.fencefs $M/spared $R/{listed,cleared,pool}/key; do echo old > $key; done
            crash
-           waits rm -f $M/flat; waits unlink $M/a/b/deep; waits rmdir $M/empty; waits chmod 750 $R/cleared
+           waits rm -f $M/flat; waits unlink $M/a/b/deep; waits unlink $M/a/.fencefs; waits rmdir $M/empty; waits chmod 750 $R/cleared
            waits sh -c "exec ls $R/listed > names"; waits sh -c "exec cat $R/pool/key > value"
            waits sh -c "echo remove-all tenant=cleared > $R/.fencefs/control"
            timeout 60 sh -ec "[ ! -e $M/spared ]; echo new > $M/config; echo new > $R/listed/key"
@@ -164,4 +164,15 @@ fn a_storm_finds_no_outdated_byte_through_a_hundred_changes() {
     with_slow_store(&format!(
         "start; becomes ready; python3 {storm} $S $R; $F status $R --check; $F umount $R; $F fsck $S"
     ));
+}
+
+#[test]
+fn a_hand_over_first_empties_a_large_cache_of_the_kernel() {
+    with_slow_store(
+        r#"FAILPOINTS+=';release.large_cache=return' start; becomes ready; mkdir $M/used $M/unused; echo v > $M/used/key
+           exec 7< $M/used; used=$(stat -c %i $M/used); unused=$(stat -c %i $M/unused)
+           start --reload; becomes ready
+           [ $(stat -c %i $M/used) = $used ]; [ $(stat -c %i $M/unused) != $unused ]; [ $(cat /dev/fd/7/key) = v ]
+           exec 7<&-; $F umount $R"#,
+    );
 }

@@ -20,7 +20,7 @@ use super::namespace::entry::RequestName;
 use super::reply::errno;
 use super::{Fs, Inode};
 use crate::config::TenantEviction;
-use crate::key::{RESERVED, Tenant};
+use crate::key::Tenant;
 use crate::os::calling_thread::{self, Purpose};
 use crate::os::kernel::{self, Feature};
 use crate::store::{NodeId, ROOT, Writer};
@@ -165,7 +165,7 @@ impl Fs {
     /// The stand-in has all tenants and all of `.fencefs`, so only other names can be missing wrongly.
     fn may_name_key(&self, name: &RequestName) -> bool {
         match self.inode(name.parent) {
-            Inode::Node(dir) => dir != ROOT && *name.name != *RESERVED,
+            Inode::Node(dir) => dir != ROOT && !self.reserves(dir, &name.name),
             Inode::Virtual(v) => v.is_by_key(),
         }
     }

@@ -18,6 +18,7 @@ use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
+use super::sweep;
 use crate::channels::threads::LEAVE;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
@@ -42,6 +43,8 @@ const GATE_OPEN: Duration = Duration::from_millis(50);
 const DRAIN_POLL: Duration = Duration::from_millis(1);
 /// How long what is under way may take.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
+/// How long the hand-over waits for the kernel to drop its unused entries.
+const DROP_WAIT: Duration = Duration::from_secs(20);
 /// More than any answer.
 const MOST_ANSWER_BYTES: usize = (1 << 20) + 4096;
 /// The message that ends the thread which forwards answers. No answer looks like it.
@@ -150,6 +153,12 @@ fn least_service() -> Duration {
     LEAST_SERVICE
 }
 
+/// The number of requests that can have left a large cache. The kernel drops that of fewer in a fraction of a second.
+fn many_requests() -> u64 {
+    fail::fail_point!("release.large_cache", |_| 0);
+    100_000
+}
+
 /// What is needed to let go.
 #[derive(Clone)]
 pub(in crate::fuse) struct ReleasePlan {
@@ -186,6 +195,7 @@ impl ReleasePlan {
             return Err(Error::new(Kind::Busy, sentence));
         }
         let root = Arc::new(root);
+        self.empty_large_cache(&fs, mountpoint, connection);
         fs.store.prepare_hand_over();
         let drain_wait = if fs.opening.is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
         let deadline = Instant::now() + drain_wait;
@@ -207,6 +217,19 @@ impl ReleasePlan {
             done?;
             std::thread::sleep(GATE_OPEN);
         }
+    }
+
+    /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
+    /// wait for that after the hand-over, for seconds in a large cache.
+    fn empty_large_cache(&self, fs: &Fs, mountpoint: &Path, connection: u32) {
+        if fs.workers.requests() < many_requests() {
+            return;
+        }
+        if let Err(e) = sweep::drop_unused_entries(self.kernel.as_fd(), mountpoint, connection, DROP_WAIT) {
+            log::warn!("{e}; the first calls after the hand-over may be slow");
+        }
+        // The pool may still be releasing those nodes.
+        fs.workers.settle_pool(SETTLE_WAIT);
     }
 
     /// Waits a little until nothing is open that only this daemon can serve.

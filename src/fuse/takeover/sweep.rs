@@ -23,7 +23,7 @@ const SECOND_PASS: Duration = Duration::from_secs(1);
 
 /// Sweeps the kernel's cache of the mount at `mountpoint`. `inodes` are all numbers that the kernel may have.
 pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: Vec<u64>) -> Result<()> {
-    if let Err(e) = drop_unused_entries(device.as_fd(), mountpoint, connection) {
+    if let Err(e) = drop_unused_entries(device.as_fd(), mountpoint, connection, DROP_WAIT) {
         log::warn!("{e}; a key that was missing before the daemon restarted may stay invisible for a day");
     }
     invalidate(device.as_fd(), &inodes)?;
@@ -48,15 +48,20 @@ fn invalidate(device: BorrowedFd<'_>, inodes: &[u64]) -> Result<()> {
 }
 
 /// No signal ends the sync, so it runs on a thread that holds none of the daemon's descriptors.
-fn drop_unused_entries(device: BorrowedFd<'_>, mountpoint: &Path, connection: u32) -> Result<()> {
+pub(super) fn drop_unused_entries(
+    device: BorrowedFd<'_>,
+    mountpoint: &Path,
+    connection: u32,
+    wait: Duration,
+) -> Result<()> {
     let (device, mountpoint) = (Number::of(device), mountpoint.to_owned());
     let ((parted, is_parted), (done, is_done)) = (mpsc::channel(), mpsc::channel());
     spawn(HELD_THREADS, move || {
-        // Before Linux 5.9 the thread keeps copies of the descriptors, which do not include the store's yet.
+        // Before Linux 5.9 the thread keeps copies of the descriptors until it ends.
         drop(device.part_from_process());
         _ = parted.send(());
         drop(done.send(mounts::drop_unused_entries(&mountpoint, connection)));
     })?;
     _ = is_parted.recv();
-    is_done.recv_timeout(DROP_WAIT).unwrap_or(Ok(()))
+    is_done.recv_timeout(wait).unwrap_or(Ok(()))
 }
