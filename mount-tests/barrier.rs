@@ -34,13 +34,19 @@ impl Barrier {
     /// Waits until a thread has reached the step. That thread stays there, and all others may pass.
     #[track_caller]
     pub(crate) fn hold_first(self) -> Held {
-        let mut first = None;
-        let has_arrived = wait_until(PATIENCE, || {
-            first = self.listener.accept().ok();
-            first.is_some()
+        self.hold(1).remove(0)
+    }
+
+    /// The same for `count` threads.
+    #[track_caller]
+    pub(crate) fn hold(self, count: usize) -> Vec<Held> {
+        let mut held = Vec::new();
+        let have_arrived = wait_until(PATIENCE, || {
+            held.extend(self.listener.accept().ok().map(|(thread, _)| Held(thread)));
+            held.len() == count
         });
-        assert!(has_arrived, "no thread has reached {}", self.step);
-        Held(first.unwrap().0)
+        assert!(have_arrived, "{} of {count} threads have reached {}", held.len(), self.step);
+        held
     }
 }
 

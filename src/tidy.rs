@@ -14,11 +14,12 @@ mod owners;
 /// `os/write_out.rs`: four calls that rustix does not have. `os/process.rs`: one ioctl of a pidfd.
 /// `os/idmap.rs`: three ioctls of a namespace, listmount and statmount. `os/memory.rs`: malloc_trim and mallopt.
 /// `cli/bench/calls.rs`: the result of close, and a mapped file. `os/lending.rs`: clone and mount_setattr.
-/// `os/quota.rs`: quotactl_fd, and an ioctl of btrfs.
-const UNSAFE_ALLOWED: [&str; 11] = [
+/// `os/quota.rs`: quotactl_fd, and an ioctl of btrfs. `os/direct.rs`: mincore.
+const UNSAFE_ALLOWED: [&str; 12] = [
     "cli/bench/calls.rs",
     "os/memory.rs",
     "os/device.rs",
+    "os/direct.rs",
     "os/process.rs",
     "os/lease.rs",
     "os/lending.rs",

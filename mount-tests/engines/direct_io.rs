@@ -3,7 +3,7 @@
 use super::engine;
 use crate::harness::each_with;
 
-const CACHED_PAGES: &str = "
+pub(super) const CACHED_PAGES: &str = "
 def cached_pages(path):
     with open(path, 'rb') as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
         pages, start = (ctypes.c_ubyte * -(-len(mapped) // 4096))(), ctypes.c_char.from_buffer(mapped)

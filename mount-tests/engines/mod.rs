@@ -9,6 +9,8 @@ mod directories;
 mod find;
 mod hits;
 mod lending;
+#[cfg(feature = "failpoints")]
+mod read_ahead;
 mod served;
 mod traffic;
 

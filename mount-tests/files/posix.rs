@@ -326,6 +326,7 @@ fn direct_io() {
 }
 
 /// Who reads beside a direct write that its writer does not wait for finds no old bytes once it is done.
+/// This is the race of xfstests generic/451, which `FUSE_ASYNC_DIO` opens.
 #[test]
 fn direct_writes_that_nobody_waits_for() {
     each(|m| {
@@ -340,11 +341,12 @@ N = 640 << 10
 values = [mmap.mmap(-1, N) for _ in 'ab']
 for value, byte in zip(values, b'ab'): value[:] = bytes([byte]) * N
 with open(KEY, 'wb') as file: file.write(values[1][:])
-direct, plain = os.open(KEY, os.O_RDWR | os.O_DIRECT), os.open(KEY, os.O_RDONLY)
+# A reader that opened after the writer would bypass the page cache.
+plain = os.open(KEY, os.O_RDONLY)
+direct = os.open(KEY, os.O_RDWR | os.O_DIRECT)
 over = False
 def read():
-    mine = os.open(KEY, os.O_RDONLY)
-    while not over: os.pread(mine, N, 0)
+    while not over: os.pread(plain, N, 0)
 readers = [threading.Thread(target=read) for _ in range(2)]
 for reader in readers: reader.start()
 try:

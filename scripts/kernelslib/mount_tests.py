@@ -14,8 +14,11 @@ KERNEL_TESTS = [
     "daemon::takeover::a_removed_directory_is_not_listed_after_a_crash",
     "engines::direct_io::native_writes_do_not_pass_the_daemon",
     "engines::lending::a_holder_gets_no_new_power_on_ext4",
+    "engines::read_ahead::a_change_in_place_outdates_what_was_read_ahead",
     "files::overwrite::a_rename_before_the_close_gives_the_key_the_new_value",
+    "files::posix::direct_writes_that_nobody_waits_for",
     "files::publish::duplicate_closed_first",
+    "host::max_wait::a_container_starts_during_the_first_scan_and_goes_on_afterwards",
     "removal::fence::a_removed_key_is_gone_at_once_whoever_holds_what",
 ]
 

@@ -66,7 +66,7 @@ use super::namespace::set_id;
 use super::namespace::setattr::set_time;
 use super::open_files::cut_off::CAPABILITY;
 use super::open_files::mapped_pages::Source;
-use super::open_files::transfer::{Position, WriteRequest};
+use super::open_files::request::{Position, WriteRequest};
 use super::reply::{Answer, TimedAttr, errno};
 use super::schedule::{Plan, send};
 use super::writes::Flags;
@@ -76,7 +76,6 @@ use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
 use crate::control::request_times::Operation;
 use crate::control::{find_ioctl, ioctl, link_ioctl, retain_ioctl};
 use crate::error::Result;
-use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NewName, SetAttr};
 
@@ -115,20 +114,6 @@ impl InHand<'_> {
         self.note_writer(who, name);
         if let Ok(NamedEntry { at, .. }) = self.named(who, name) {
             self.store.note_new_name(who.tid, at.dir, &at.name, how);
-        }
-    }
-
-    /// FORGET.
-    fn forget(&self, ino: INodeNo, n: u64) {
-        if ino.0 == REST {
-            return self.gate.rest();
-        }
-        if !self.inodes.inherited().is_pending(ino.0)
-            && let Inode::Node(id) = self.inode(ino)
-            && id != self.inodes.top()
-        {
-            self.inodes.release(id, n);
-            self.cache.note_released(id);
         }
     }
 
@@ -206,8 +191,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
-        let fs = self.begin_untimed();
-        nodes.iter().for_each(|node| fs.forget(node.ino(), node.nlookup()));
+        self.begin_untimed().forget_all(nodes);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {

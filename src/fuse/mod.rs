@@ -7,6 +7,7 @@ mod at_rest;
 mod caller;
 mod dispatch;
 mod event_loops;
+mod forget;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod identify;

@@ -5,7 +5,8 @@
 //! The kernel charges a page of the page cache to the cgroup that first reads or writes it.
 //! With passthrough, that is the engine's cgroup.
 //!
-//! Without passthrough, a file that is read or written without O_DIRECT is in the page cache twice.
+//! Without passthrough, a value that is loaded from its start is cached only in the mount.
+//! One that is written, or read at random, without O_DIRECT is in the page cache twice.
 //! The engine's cgroup is charged for the pages of the file in the mount, and the daemon's cgroup for the
 //! pages of the underlying file on the disk.
 //! The kernel can reclaim either copy when the cgroup that is charged for it reaches its memory limit.

@@ -1,5 +1,6 @@
 //! Answers to the kernel: errnos, attributes, entries.
 
+use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -51,6 +52,7 @@ answers! {
     fuser::ReplyEmpty, (): |reply, ()| reply.ok();
     fuser::ReplyData, Vec<u8>: |reply, data| reply.data(&data);
     fuser::ReplyData, AlignedBuffer: |reply, data| reply.data(&data);
+    fuser::ReplyData, Cow<'_, [u8]>: |reply, data| reply.data(&data);
     fuser::ReplyEntry, TimedAttr: |reply, found| reply.entry(&found.ttl, &found.attr, Generation(0));
     fuser::ReplyAttr, TimedAttr: |reply, found| reply.attr(&found.ttl, &found.attr);
     fuser::ReplyWrite, u32: |reply, bytes| reply.written(bytes);

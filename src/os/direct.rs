@@ -8,7 +8,7 @@ use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt;
 
-use memmap2::{Advice, MmapMut};
+use memmap2::{Advice, MmapMut, MmapOptions};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
@@ -131,6 +131,17 @@ pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Ali
     }
     buffer.content.end = buffer.content.start + filled.saturating_sub(head).min(length);
     Ok(buffer)
+}
+
+/// Whether the page with this offset is in the page cache. Returns `true` if the kernel does not tell.
+#[expect(unsafe_code, reason = "rustix does not have mincore(2)")]
+pub(crate) fn is_cached(file: &File, offset: u64) -> bool {
+    let start = offset - offset % rustix::param::page_size() as u64;
+    let Ok(page) = MmapOptions::new().offset(start).len(1).map_raw_read_only(file) else { return true };
+    let mut state = 1;
+    // SAFETY: the address is that of one mapped page, for which the kernel writes one byte. The page is not read.
+    unsafe { libc::mincore(page.as_mut_ptr().cast(), 1, &raw mut state) };
+    state & 1 == 1
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@
 //! The following threads exist only while they have work. A thread of a pool ends after 10 idle seconds.
 //!
 //! - `fencefs-work-N` (up to 64): Serves requests that may block: uncached or long reads, O_DIRECT, fsync,
-//!   eviction, control commands and ioctls.
+//!   eviction, control commands and ioctls. One tenant's long reads get at most half of these threads.
 //! - `fencefs-close-N` (up to 64): Serves requests that must wait for a file's last close, and requests for
 //!   the status.
 //! - `fencefs-fence-N` (2): Runs requests again that had to wait for a removal. It also does the work that a
@@ -153,6 +153,11 @@ impl Workers {
     /// Runs a job that may wait for the disk.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         self.pool.run(timing::carry(job));
+    }
+
+    /// The same within a tenant's share of the threads.
+    pub(crate) fn run_for(&self, tenant: u32, job: impl FnOnce() + Send + 'static) {
+        self.pool.run_for(Some(tenant), timing::carry(job));
     }
 
     /// Runs a job that waits for another request, apart from the threads which that request may need.

@@ -39,13 +39,41 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// By order of arrival.
-    waiting: VecDeque<(u64, Job)>,
+    waiting: VecDeque<Given>,
+    shares: BTreeMap<u32, Share>,
     arrivals: u64,
     /// Those that wait or run, with what they have given away.
     unfinished: BTreeMap<u64, usize>,
     threads: usize,
     idle: usize,
     ended: bool,
+}
+
+struct Given {
+    number: u64,
+    owner: Option<u32>,
+    job: Job,
+}
+
+/// The jobs of one owner.
+#[derive(Default)]
+struct Share {
+    /// How many run, or wait for a thread.
+    admitted: usize,
+    /// Those beyond the owner's share.
+    held: VecDeque<Given>,
+}
+
+impl State {
+    /// Passes the place of a finished job to its owner's next one, which queues behind those of other owners.
+    fn pass_on(&mut self, owner: u32) {
+        let Some(share) = self.shares.get_mut(&owner) else { return };
+        match share.held.pop_front() {
+            Some(next) => self.waiting.push_back(next),
+            None if share.admitted > 1 => share.admitted -= 1,
+            None => _ = self.shares.remove(&owner),
+        }
+    }
 }
 
 thread_local! {
@@ -75,6 +103,11 @@ impl Pool {
     }
 
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
+        self.run_for(None, job);
+    }
+
+    /// Runs a job. The jobs of one owner get at most half of the threads.
+    pub(crate) fn run_for(&self, owner: Option<u32>, job: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
         // What a job of this pool gives away is a part of it.
         let above = AT.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
@@ -83,7 +116,14 @@ impl Pool {
             state.arrivals
         });
         *state.unfinished.entry(number).or_default() += 1;
-        state.waiting.push_back((number, Box::new(job)));
+        let given = Given { number, owner, job: Box::new(job) };
+        if let Some(share) = owner.map(|owner| state.shares.entry(owner).or_default()) {
+            if share.admitted >= self.most.div_ceil(2) {
+                return share.held.push_back(given);
+            }
+            share.admitted += 1;
+        }
+        state.waiting.push_back(given);
         let is_short = state.waiting.len() > state.idle && state.threads < self.most;
         state.threads += usize::from(is_short);
         let threads = state.threads;
@@ -127,12 +167,15 @@ impl Shared {
     fn work(&self, linger: Duration) {
         let mut state = self.state.lock();
         loop {
-            if let Some((number, job)) = state.waiting.pop_front() {
+            if let Some(Given { number, owner, job }) = state.waiting.pop_front() {
                 drop(state);
                 let outer = AT.replace(Some((self, number)));
                 job();
                 AT.set(outer);
                 state = self.state.lock();
+                if let Some(owner) = owner {
+                    state.pass_on(owner);
+                }
                 let parts = state.unfinished.entry(number).or_insert(1);
                 *parts -= 1;
                 if *parts == 0 {
@@ -189,6 +232,23 @@ mod tests {
         let led = (0..2 * MOST).filter(|_| told.recv_timeout(LONG).unwrap()).count();
         assert_eq!(led, 2, "each half had met");
         assert_eq!(pool.shared.state.lock().threads, MOST, "and no more are started than that");
+    }
+
+    #[test]
+    fn an_owner_gets_half_of_the_threads_and_its_other_jobs_follow_in_order() {
+        let pool = Pool::start("test", 2).unwrap();
+        let (open, gate) = mpsc::channel::<()>();
+        let (tell, told) = mpsc::channel();
+        pool.run_for(Some(1), move || _ = gate.recv());
+        for (owner, name) in [(1, "second"), (1, "third"), (2, "other")] {
+            let tell = tell.clone();
+            pool.run_for(Some(owner), move || tell.send(name).unwrap());
+        }
+        assert_eq!(told.recv_timeout(LONG), Ok("other"));
+        drop(open);
+        pool.settle(LONG);
+        assert_eq!(Vec::from_iter(told.try_iter()), ["second", "third"]);
+        assert!(pool.shared.state.lock().shares.is_empty());
     }
 
     #[test]

@@ -26,7 +26,7 @@ use crate::printable;
 const WHICH_RATE: &str = "\
 One prompt gets the rate of 1 thread with vLLM's fs tier, and with SGLang's file backends at their defaults.
 The rate of many threads is the sum over many prompts at once. One prompt gets it only from a backend that reads in
-parallel: the fencefs adapters, SGLang's fast_file with read_workers, or LMCache's fs_native with num_workers.";
+parallel: the fencefs adapters, SGLang's fast_file with read_workers, or LMCache's fs_native.";
 
 pub(super) struct Report {
     /// The mount's status before the first round.

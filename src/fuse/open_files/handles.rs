@@ -9,6 +9,7 @@ use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate
 
 use super::guards::OpenRef;
 use super::pending_write::PendingWrite;
+use super::progress::Progress;
 use super::table::{Handle, OpenInode};
 use crate::error::{Error, Result};
 use crate::format::legacy::Span;
@@ -197,7 +198,9 @@ impl Fs {
             Access::Write(writing) => (Arc::clone(&writing.file), Some(writing), None),
         };
         let (client, opened_by) = (self.opens.client(op.who), op.who.tid);
-        let handle = Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by });
+        let progress = Progress::default();
+        let handle =
+            Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by, progress });
         // Before `cache_flags`, so that a reader is either known to a cut-off or goes through the daemon.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // No close publishes an unnamed file.

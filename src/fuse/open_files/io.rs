@@ -26,7 +26,7 @@
 //!   It can do so for the 16,384 most recently used pages.
 
 use std::fs::File;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,8 +34,8 @@ use std::sync::atomic::Ordering;
 use fuser::FileHandle;
 
 use super::pending_write::PendingWrite;
+use super::request::{Position, WriteRequest};
 use super::table::{Handle, OpenInode};
-use super::transfer::{Position, WriteRequest};
 use crate::at_once::may_wait;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
@@ -100,20 +100,21 @@ impl Fs {
         }
     }
 
-    /// READ, where the kernel does not read by itself.
-    pub(super) fn read(&self, from: Position, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
-        let handle = self.handle(from.fh)?;
+    /// READ through the page cache of the store's filesystem.
+    pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
         let pages = &handle.open.uses.cached_pages;
         let tracked =
             fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
         // The lock is kept through the read only where a write can race with it.
         let is_written = || handle.replaces() || handle.open.is_written();
         let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
-        let data = self.read_value(&handle, from.offset, size, os::read_range)?;
+        let content = self.content(handle)?;
+        let span = content.span_of(offset, size.into());
+        let data = self.deliver(handle, os::read_range(&content.file, span.offset, span.bytes as usize)?)?;
         if let Some(mut tracked) = tracked {
             // Once a replacement is published, others write it through its new inode, unseen here.
             let copy = handle.replaces().then_some(data.as_slice());
-            self.opens.mapped.note_fill(&mut tracked, from.offset, size as usize, copy);
+            self.opens.mapped.note_fill(&mut tracked, offset, size as usize, copy);
             let is_own =
                 |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
             for writing in self.writes_on(handle.open.node) {
@@ -126,23 +127,16 @@ impl Fs {
         Ok(data)
     }
 
-    /// READ of a descriptor with O_DIRECT.
-    pub(super) fn read_direct(&self, from: Position, size: u32) -> Result<AlignedBuffer> {
-        self.read_value(&*self.handle(from.fh)?, from.offset, size, |file, offset, length| {
-            direct::read_at(file, offset, length).map_err(|e| Error::os("cannot read a value", e))
-        })
+    /// Reads a range of a value past the page cache.
+    pub(super) fn read_from_disk(&self, handle: &Handle, range: &Range<u64>) -> Result<AlignedBuffer> {
+        let content = self.content(handle)?;
+        let span = content.span_of(range.start, range.end - range.start);
+        let data = direct::read_at(&content.file, span.offset, span.bytes as usize);
+        data.map_err(|e| Error::os("cannot read a value", e))
     }
 
-    fn read_value<T: Deref<Target = [u8]>>(
-        &self,
-        handle: &Handle,
-        offset: u64,
-        size: u32,
-        read: fn(&File, u64, usize) -> Result<T>,
-    ) -> Result<T> {
-        let content = self.content(handle)?;
-        let range = content.span_of(offset, size.into());
-        let data = read(&content.file, range.offset, range.bytes as usize)?;
+    /// The last step of every READ. It checks that the data may be given out, and counts it.
+    pub(super) fn deliver<T: Deref<Target = [u8]>>(&self, handle: &Handle, data: T) -> Result<T> {
         // Checked after the read: the watch marks a value before it truncates it.
         handle.check_whole()?;
         self.keeps_edit(handle)?;

@@ -11,7 +11,9 @@ use fuser::BackingId;
 use hashbrown::HashMap;
 
 use super::mapped_pages::{MappedPages, Tracked};
+use super::parts::{Parts, Stream};
 use super::pending_write::PendingWrite;
+use super::progress::Progress;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::{Caller, Processes};
@@ -58,6 +60,10 @@ pub(super) struct Uses {
     pub(super) is_held: AtomicBool,
     pub(super) cached_pages: Mutex<Tracked>,
     pub(super) cut: Cut,
+    /// Follows the requests that fill the inode's cache.
+    pub(super) fills: Progress,
+    /// Whether the record was missing from the page cache at the first of those.
+    pub(super) is_cold: OnceLock<bool>,
 }
 
 /// How far an inode's descriptors are cut off from a discarded value (`cut_off.rs`).
@@ -123,6 +129,8 @@ pub(crate) struct Handle {
     pub(super) client: Client,
     /// The thread that opened it.
     pub(super) opened_by: u32,
+    /// Follows its reads with O_DIRECT.
+    pub(super) progress: Progress,
 }
 
 impl Handle {
@@ -212,6 +220,7 @@ pub(crate) struct OpenFileTable {
     incarnation: Incarnation,
     pub(crate) processes: Arc<Processes>,
     pub(super) mapped: MappedPages,
+    pub(super) parts: Parts,
 }
 
 impl OpenFileTable {
@@ -255,7 +264,13 @@ impl OpenFileTable {
     /// One open fewer; the last one lets the backing file go. Whether it was the last.
     pub(super) fn leave(&self, open: &OpenInode) -> bool {
         let mut tables = self.tables.lock();
-        open.uses.opens.fetch_sub(1, Ordering::Relaxed) == 1 && tables.nodes.remove(&open.node).is_some()
+        let was_last =
+            open.uses.opens.fetch_sub(1, Ordering::Relaxed) == 1 && tables.nodes.remove(&open.node).is_some();
+        drop(tables);
+        if was_last && open.backing.is_none() {
+            self.parts.release(Stream::Cache(open.node));
+        }
+        was_last
     }
 
     pub(super) fn add_handle(&self, handle: &Arc<Handle>, needs_flush: bool) -> u64 {
@@ -277,6 +292,10 @@ impl OpenFileTable {
         let handle = tables.handles.remove(&number)?;
         handle.open.uses.readers.fetch_sub(handle.only_reads().into(), Ordering::Relaxed);
         tables.clients.count(handle.client, -1);
+        drop(tables);
+        if handle.open.backing.is_none() {
+            self.parts.release(Stream::Direct(number));
+        }
         Some(handle)
     }
 

@@ -3,48 +3,25 @@
 //! Transfers with O_DIRECT, long reads and reads that miss the page cache run on the pool, in parallel.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
-use super::mapped_pages::Source;
+use super::parts::Stream;
+use super::progress::Pattern;
+use super::request::{Position, WriteRequest};
+use super::table::Handle;
 use crate::at_once::at_once;
 use crate::error::{Error, Kind};
 use crate::fuse::Fs;
-use crate::fuse::caller::Caller;
-use crate::fuse::reply::Answer;
-use crate::os::direct::{self, AlignedBuffer};
+use crate::fuse::reply::{Answer, errno};
+use crate::os::direct::AlignedBuffer;
 
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
 const INLINE_READ_BYTES: u32 = 64 << 10;
 
-/// An offset in an open file.
-#[derive(Clone, Copy)]
-pub(in crate::fuse) struct Position {
-    pub(in crate::fuse) fh: FileHandle,
-    pub(in crate::fuse) offset: u64,
-}
-
-/// A WRITE without its data.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::fuse) struct WriteRequest {
-    pub(in crate::fuse) who: Caller,
-    pub(in crate::fuse) fh: FileHandle,
-    pub(in crate::fuse) offset: u64,
-    /// The descriptor's current flags; 0 for pages that the kernel writes back.
-    pub(in crate::fuse) flags: i32,
-    pub(in crate::fuse) source: Source,
-}
-
-impl WriteRequest {
-    pub(super) fn has(&self, flag: i32) -> bool {
-        self.flags & flag == flag
-    }
-
-    /// Whether any of `length` bytes bypass the page cache.
-    pub(super) fn is_direct(&self, length: usize) -> bool {
-        self.has(libc::O_DIRECT) && !direct::whole_blocks(self.offset, length).is_empty()
-    }
-}
+/// The same for data that was read ahead, which takes one copy instead of two.
+const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
 
 impl Fs {
     /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
@@ -55,14 +32,62 @@ impl Fs {
         flags: Option<i32>,
         reply: ReplyData,
     ) {
-        if flags.is_some_and(|flags| flags & libc::O_DIRECT != 0) {
-            return self.on_pool(reply, move |fs| fs.read_direct(from, size));
+        let handle = match self.handle(from.fh) {
+            Ok(handle) => handle,
+            Err(e) => return reply.error(errno(&e)),
+        };
+        let range = from.offset..from.offset.saturating_add(size.into());
+        let (stream, pattern) = match flags {
+            Some(flags) if flags & libc::O_DIRECT == 0 => {
+                return self.serve_buffered(handle, from.offset, size, false, reply);
+            }
+            Some(_) => (Stream::Direct(from.fh.0), handle.progress.advance(&range, false, Instant::now())),
+            None => (
+                Stream::Cache(handle.open.node),
+                handle.open.uses.fills.advance(&range, true, Instant::now()),
+            ),
+        };
+        // For a reader that begins elsewhere, the store's filesystem reads ahead.
+        if flags.is_none() && (pattern == Pattern::Random || !self.fills_from_disk(&handle)) {
+            return self.serve_buffered(handle, from.offset, size, true, reply);
         }
-        let read = move |fs: &Fs| fs.read(from, size, flags.is_none());
-        match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self))) {
+        let parts = self.claim_parts(&handle, stream, &range, pattern == Pattern::Load);
+        let Some(parts) = parts else {
+            return self.read_on_pool(handle, size, move |fs, handle| {
+                reply.answer(fs.read_from_disk(handle, &range).and_then(|data| fs.deliver(handle, data)));
+            });
+        };
+        let is_ready = parts.is_ready() && size <= INLINE_PART_BYTES;
+        let answer = move |fs: &Fs, handle: &Handle| reply.answer(fs.read_parts(handle, &parts));
+        if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, size, answer) }
+    }
+
+    fn serve_buffered(
+        self: &Arc<Self>,
+        handle: Arc<Handle>,
+        offset: u64,
+        size: u32,
+        fills_cache: bool,
+        reply: ReplyData,
+    ) {
+        let read = move |fs: &Fs, handle: &Handle| fs.read(handle, offset, size, fills_cache);
+        match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
             Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
-            _ => self.on_pool(reply, read),
+            _ => self.read_on_pool(handle, size, move |fs, handle| reply.answer(read(fs, handle))),
         }
+    }
+
+    /// A long read runs within its tenant's share of the pool.
+    fn read_on_pool(
+        self: &Arc<Self>,
+        handle: Arc<Handle>,
+        size: u32,
+        read: impl FnOnce(&Fs, &Handle) + Send + 'static,
+    ) {
+        let fs = Arc::clone(self);
+        let tenant = handle.open.home.number;
+        let job = move || read(&fs, &handle);
+        if size > INLINE_READ_BYTES { self.workers.run_for(tenant, job) } else { self.workers.run(job) }
     }
 
     /// WRITE.

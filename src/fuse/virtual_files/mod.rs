@@ -31,7 +31,7 @@ use serde_json::{Map, Value};
 use super::Fs;
 use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
-use super::open_files::transfer::Position;
+use super::open_files::request::Position;
 use super::reply::{Answer, errno};
 use crate::control::batch::MOST_WAITING_BYTES;
 use crate::control::ioctl;

@@ -1,0 +1,130 @@
+//! Loads without passthrough: the daemon reads a value's parts together, caches them once, and gives out no old bytes.
+
+use super::direct_io::CACHED_PAGES;
+use super::engine;
+use crate::barrier::{Barrier, wait_until_stuck};
+use crate::harness::{Builder, Mount, can_mount};
+use crate::peer::Peer;
+
+/// `cold` stores a value that no cache has, and whose ctime is old enough for reading ahead.
+const LOADS: &str = "
+import time
+MIB = 1 << 20
+def cold(path, length):
+    data = os.urandom(length)
+    aligned = mmap.mmap(-1, length); aligned[:] = data
+    store(path, aligned, os.O_WRONLY | os.O_TRUNC | os.O_DIRECT)
+    read(R + '/.fencefs/status')  # This waits for the last close.
+    while time.time() < os.stat(path).st_ctime + 0.05: time.sleep(0.01)
+    return data
+def pread(fd, length, offset, misaligned=0):
+    into = memoryview(mmap.mmap(-1, length + misaligned))[misaligned:]
+    return bytes(into[:os.preadv(fd, [into], offset)])
+def load(path, flags, length=16 * MIB, misaligned=0):
+    fd, data = os.open(path, flags), bytearray()
+    while piece := pread(fd, length, len(data), misaligned): data += piece
+    os.close(fd)
+    return data
+";
+
+fn loader(m: &Mount) -> Peer {
+    let mut peer = engine(m);
+    peer.run(CACHED_PAGES);
+    peer.run(LOADS);
+    peer
+}
+
+fn copying() -> Option<Mount> {
+    let builder = Builder::new().barriers().arg("--passthrough").arg("off");
+    can_mount().then(|| builder.mount())
+}
+
+#[test]
+fn the_parts_of_a_direct_read_reach_the_drive_together() {
+    let Some(m) = copying() else { return };
+    let mut a = loader(&m);
+    a.run("data = cold(M + '/k', 8 * MIB)");
+    let parts = Barrier::at(&m, "read.part");
+    a.begin("load(M + '/k', os.O_DIRECT) == data");
+    drop(parts.hold(8));
+    assert_eq!(a.finish()["ok"], true);
+}
+
+#[test]
+fn a_cold_buffered_load_is_cached_only_in_the_mount() {
+    let Some(m) = copying() else { return };
+    let mut a = loader(&m);
+    for (pages, step) in [(2, 4096), (192, 1 << 20), (641, 4 << 20), (700, 5000)] {
+        a.run(&format!("key = M + '/{pages}'; data = cold(key, {pages} * 4096)"));
+        let of_record = format!("cached_pages({:?})", m.record_of(pages.to_string()));
+        if a.int(&of_record) == pages {
+            return eprintln!("skipped: the temporary directory is in memory");
+        }
+        a.run(&format!("assert load(key, 0, {step}) == data"));
+        assert_eq!(a.int(&of_record), 0, "{pages} pages");
+        assert!(a.int("cached_pages(key)") > 0);
+    }
+}
+
+#[test]
+fn a_look_at_a_header_reads_nothing_ahead() {
+    let Some(m) = copying() else { return };
+    let mut a = loader(&m);
+    a.run(
+        "data = cold(M + '/k', 8 * MIB); fd = os.open(M + '/k', 0); direct = os.open(M + '/k', os.O_DIRECT)",
+    );
+    let _no_part = Barrier::at(&m, "read.part");
+    a.run("assert mmap.mmap(fd, 0, prot=mmap.PROT_READ)[0] == data[0]");
+    a.run("assert pread(fd, 128 << 10, 3 * MIB) in data and pread(direct, MIB, MIB) in data");
+}
+
+#[test]
+fn any_length_and_alignment_loads_whole() {
+    let Some(m) = copying() else { return };
+    loader(&m).run(
+        "for length in (MIB - 1, MIB + 1, 10 * MIB + 4097):
+            data = cold(M + '/k', length)
+            for flags in (os.O_DIRECT, 0):
+                for step, misaligned in ((16 * MIB, 0), (16 * MIB, 512), (700_001, 0)):
+                    assert load(M + '/k', flags, step, misaligned) == data, (length, flags, step, misaligned)",
+    );
+}
+
+#[test]
+fn a_change_in_place_outdates_what_was_read_ahead() {
+    let Some(m) = copying() else { return };
+    let mut a = loader(&m);
+    let changes = [
+        "writer = os.open(key, os.O_WRONLY); os.pwrite(writer, bytes(MIB), MIB)",
+        "with open(key, 'r+b') as writer: os.pwrite(writer.fileno(), bytes(MIB), MIB)",
+        "os.truncate(key, MIB); os.truncate(key, 2 * MIB)",
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        a.run(&format!("key = M + '/{number}'; data = cold(key, 2 * MIB); fd = os.open(key, os.O_DIRECT)"));
+        let parts = Barrier::at(&m, "read.part");
+        a.begin("pread(fd, MIB, 0) == data[:MIB]");
+        drop(parts.hold(2));
+        assert_eq!(a.finish()["ok"], true);
+        a.run(change);
+        a.run("while time.time() < os.stat(key).st_ctime + 0.05: time.sleep(0.01)");
+        assert_eq!(a.run("pread(fd, MIB, MIB) == bytes(MIB)"), true, "{change}");
+    }
+}
+
+#[test]
+fn one_tenants_stuck_loads_leave_threads_for_another() {
+    let Some(m) = copying() else { return };
+    let mut a = loader(&m);
+    let mut b = loader(&m);
+    a.run("data = cold(M + '/k', MIB); readers = concurrent.futures.ThreadPoolExecutor(80)");
+    b.run("os.mkdir(R + '/other'); data = cold(R + '/other/k', 3 * MIB)");
+    let part = Barrier::at(&m, "read.part");
+    a.run("fd = os.open(M + '/k', os.O_DIRECT)");
+    let held = part.hold_first();
+    a.run("loads = [readers.submit(pread, fd, MIB, 0) for _ in range(80)]");
+    wait_until_stuck(&m, &a);
+    b.run("assert load(R + '/other/k', os.O_DIRECT) == data");
+    a.run("assert not any(load.done() for load in loads)");
+    drop(held);
+    a.run("assert all(load.result() == data for load in loads)");
+}

@@ -1,0 +1,208 @@
+//! The parts of values that the daemon reads ahead, and the limits on them.
+//!
+//! A part is read by the first thread that comes to it, so no request waits for a job that has not begun.
+//! Nothing waits for room either: a request that gets no parts reads only what it asks for.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::os::Timespec;
+use crate::os::direct::AlignedBuffer;
+use crate::store::NodeId;
+
+/// The kernel's longest READ.
+pub(super) const PART_BYTES: u64 = 1 << 20;
+/// A tenant with this many parts keeps the drive busy. Reading further ahead would only delay other tenants.
+const MOST_AHEAD: usize = 8;
+const MOST_OF_TENANT: usize = 16;
+const MOST_PARTS: usize = 64;
+/// How long a part waits for a reader that has paused.
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(1);
+
+/// Whose requests a part serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stream {
+    /// Those of a handle with O_DIRECT.
+    Direct(u64),
+    /// Those that fill an inode's cache, which can come through any of its handles.
+    Cache(NodeId),
+}
+
+/// A stream, and the state of its value. Parts of an earlier state match no request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Reader {
+    pub(super) stream: Stream,
+    pub(super) tenant: u32,
+    pub(super) size_bytes: u64,
+    pub(super) ctime: Timespec,
+}
+
+pub(super) struct Part {
+    /// Where the part is in its value.
+    pub(super) range: Range<u64>,
+    /// Holds `None` if the read has failed.
+    pub(super) data: OnceLock<Option<AlignedBuffer>>,
+}
+
+struct Entry {
+    reader: Reader,
+    part: Arc<Part>,
+    last_request: Instant,
+    /// The reader has come to the part's end, or has closed the file.
+    is_spent: bool,
+}
+
+/// What one request gets.
+#[derive(Default)]
+pub(super) struct Claim {
+    /// The parts that have the request's bytes, or none if there is no room for them.
+    pub(super) needed: Vec<Arc<Part>>,
+    /// New parts behind them, which other threads are to read.
+    pub(super) ahead: Vec<Arc<Part>>,
+}
+
+#[derive(Default)]
+pub(super) struct Parts(Mutex<Table>);
+
+#[derive(Default)]
+struct Table(Vec<Entry>);
+
+/// The bytes that two ranges have in common.
+pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
+    let start = a.start.max(b.start);
+    start..a.end.min(b.end).max(start)
+}
+
+impl Parts {
+    /// Finds the parts for a request, which must lie within the value. Only a request that `is_load` adds parts.
+    pub(super) fn claim(&self, reader: Reader, request: &Range<u64>, is_load: bool, now: Instant) -> Claim {
+        let mut table = self.0.lock();
+        for entry in table.0.iter_mut().filter(|entry| entry.reader == reader) {
+            entry.last_request = now;
+            // The mount's cache may have had the end of an earlier part.
+            entry.is_spent |= request.start > entry.part.range.end + 2 * PART_BYTES;
+        }
+        table.drop_unwanted(now);
+        let mut claim = Claim::default();
+        let most = if is_load { MOST_OF_TENANT } else { 0 };
+        let mut next = request.start;
+        while next < request.end {
+            let found = table.find(reader, next).or_else(|| table.add(reader, next, most, now));
+            let Some(at) = found else { return Claim::default() };
+            let entry = &mut table.0[at];
+            next = entry.part.range.end;
+            entry.is_spent |= request.end >= next;
+            claim.needed.push(Arc::clone(&entry.part));
+        }
+        // The window grows with what the reader has asked for.
+        let end = reader.size_bytes.min(request.end.saturating_mul(MOST_AHEAD as u64));
+        for start in (next..end).step_by(PART_BYTES as usize) {
+            if table.find(reader, start).is_none() {
+                let Some(at) = table.add(reader, start, most.min(MOST_AHEAD), now) else {
+                    break;
+                };
+                claim.ahead.push(Arc::clone(&table.0[at].part));
+            }
+        }
+        claim
+    }
+
+    pub(super) fn has_any(&self, stream: Stream) -> bool {
+        self.0.lock().0.iter().any(|entry| entry.reader.stream == stream)
+    }
+
+    /// Gives up the parts of a file that was closed.
+    pub(super) fn release(&self, stream: Stream) {
+        let mut table = self.0.lock();
+        for entry in table.0.iter_mut().filter(|entry| entry.reader.stream == stream) {
+            entry.is_spent = true;
+        }
+        table.drop_unwanted(Instant::now());
+    }
+}
+
+impl Table {
+    /// A part counts against the limits for as long as a thread or a request has it.
+    fn drop_unwanted(&mut self, now: Instant) {
+        let is_wanted = |entry: &Entry| !entry.is_spent && now < entry.last_request + KEPT_FOR;
+        self.0.retain(|entry| is_wanted(entry) || Arc::strong_count(&entry.part) > 1);
+    }
+
+    fn find(&self, reader: Reader, start: u64) -> Option<usize> {
+        self.0.iter().position(|entry| entry.reader == reader && entry.part.range.contains(&start))
+    }
+
+    /// Adds a part, unless the table is full or the tenant has `most` parts.
+    fn add(&mut self, reader: Reader, start: u64, most: usize, now: Instant) -> Option<usize> {
+        let of_tenant = self.0.iter().filter(|entry| entry.reader.tenant == reader.tenant).count();
+        if of_tenant >= most || self.0.len() >= MOST_PARTS {
+            return None;
+        }
+        let end = reader.size_bytes.min((start / PART_BYTES + 1) * PART_BYTES);
+        let part = Arc::new(Part { range: start..end, data: OnceLock::new() });
+        self.0.push(Entry { reader, part, last_request: now, is_spent: false });
+        Some(self.0.len() - 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: Range<u64> = 0..PART_BYTES - 1;
+
+    fn reader(tenant: u32, handle: u64) -> Reader {
+        Reader {
+            stream: Stream::Direct(handle),
+            tenant,
+            size_bytes: 20 * PART_BYTES + 5,
+            ctime: Timespec::default(),
+        }
+    }
+
+    fn count(claim: Claim) -> usize {
+        claim.needed.len() + claim.ahead.len()
+    }
+
+    #[test]
+    fn each_part_of_a_value_is_read_ahead_once() {
+        for step in [PART_BYTES, PART_BYTES / 8, PART_BYTES - 512] {
+            let parts = Parts::default();
+            let reader = reader(1, 1);
+            let now = Instant::now();
+            let mut ahead = Vec::new();
+            for start in (0..reader.size_bytes).step_by(step as usize) {
+                let request = start..reader.size_bytes.min(start + step);
+                let claim = parts.claim(reader, &request, true, now);
+                let covered = claim.needed.iter().map(|part| overlap(&part.range, &request).count());
+                assert_eq!(covered.sum::<usize>(), request.count());
+                ahead.extend(claim.ahead.iter().map(|part| part.range.start / PART_BYTES));
+            }
+            assert_eq!(ahead, Vec::from_iter(1..=20), "{step}");
+        }
+    }
+
+    #[test]
+    fn a_tenant_and_the_mount_have_limited_parts() {
+        let parts = Parts::default();
+        let now = Instant::now();
+        let taken_by = |tenant| -> usize {
+            (0..100).map(|handle| count(parts.claim(reader(tenant, handle), &FIRST, true, now))).sum()
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(taken_by), [16, 16, 16, 16, 0]);
+    }
+
+    #[test]
+    fn a_reader_that_closes_or_pauses_gives_up_the_parts_that_no_thread_has() {
+        let parts = Parts::default();
+        let now = Instant::now();
+        let _being_read = parts.claim(reader(1, 1), &FIRST, true, now).needed;
+        parts.release(Stream::Direct(1));
+        assert_eq!(count(parts.claim(reader(1, 2), &FIRST, true, now)), 7);
+        assert_eq!(count(parts.claim(reader(1, 3), &FIRST, true, now)), 1);
+        assert_eq!(count(parts.claim(reader(1, 4), &FIRST, true, now + KEPT_FOR)), 7);
+    }
+}

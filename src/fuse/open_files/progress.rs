@@ -1,0 +1,83 @@
+//! Tells from a reader's requests whether it is loading a whole value.
+
+use std::ops::Range;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::parts::{KEPT_FOR, PART_BYTES};
+
+/// The kernel fills its cache with several requests at once, and the event loops can swap those.
+const MOST_REORDERED_BYTES: u64 = 4 * PART_BYTES;
+/// The kernel asks for this much by itself when a program reads only a header, or touches one mapped page.
+const HEADER_BYTES: u64 = 256 << 10;
+/// A shorter request with O_DIRECT is no piece of a larger call.
+pub(super) const LONG_READ_BYTES: u64 = PART_BYTES / 2 + 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pattern {
+    /// The request does not continue a read from the value's start.
+    Random,
+    /// It does, but the reader has asked for too little, or too slowly, to be worth reading ahead for.
+    InOrder,
+    Load,
+}
+
+/// Follows the requests of one descriptor with O_DIRECT, or those that fill one inode's cache.
+#[derive(Default)]
+pub(super) struct Progress(Mutex<Run>);
+
+#[derive(Default)]
+struct Run {
+    reached: u64,
+    last_request: Option<Instant>,
+    has_paused: bool,
+}
+
+impl Progress {
+    pub(super) fn advance(&self, request: &Range<u64>, fills_cache: bool, now: Instant) -> Pattern {
+        let mut run = self.0.lock();
+        if request.start == 0 {
+            *run = Run::default();
+        }
+        let bytes = request.end - request.start;
+        let slack = if fills_cache { run.reached.max(2 * bytes).min(MOST_REORDERED_BYTES) } else { 0 };
+        if request.start.abs_diff(run.reached) > slack {
+            return Pattern::Random;
+        }
+        run.reached = request.end;
+        run.has_paused |= run.last_request.replace(now).is_some_and(|last| now >= last + KEPT_FOR);
+        let is_long = if fills_cache { request.end > HEADER_BYTES } else { bytes >= LONG_READ_BYTES };
+        if is_long && !run.has_paused { Pattern::Load } else { Pattern::InOrder }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Pattern::{InOrder, Load, Random};
+    use super::*;
+
+    fn patterns<const N: usize>(fills_cache: bool, bytes: u64, steps: [u64; N]) -> [Pattern; N] {
+        let progress = Progress::default();
+        let now = Instant::now();
+        steps.map(|step| progress.advance(&(step * bytes..(step + 1) * bytes), fills_cache, now))
+    }
+
+    #[test]
+    fn only_a_long_read_from_the_start_is_a_load() {
+        assert_eq!(patterns(false, PART_BYTES, [1, 2, 0, 2, 1]), [Random, Random, Load, Random, Load]);
+        assert_eq!(patterns(false, 128 << 10, [0, 1, 2]), [InOrder; 3]);
+        assert_eq!(patterns(true, 128 << 10, [24, 0, 1, 2, 16]), [Random, InOrder, InOrder, Load, Random]);
+        assert_eq!(patterns(true, PART_BYTES, [1, 0, 3, 2, 4]), [Load; 5]);
+    }
+
+    #[test]
+    fn a_pause_ends_the_load() {
+        let progress = Progress::default();
+        let begun = Instant::now();
+        let read = |(part, pauses): (u64, u32)| {
+            progress.advance(&(part * PART_BYTES..(part + 1) * PART_BYTES), false, begun + KEPT_FOR * pauses)
+        };
+        assert_eq!([(0, 0), (1, 1), (2, 1), (0, 2)].map(read), [Load, InOrder, InOrder, Load]);
+    }
+}

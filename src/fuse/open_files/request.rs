@@ -1,0 +1,36 @@
+//! The arguments of a READ or a WRITE.
+
+use fuser::FileHandle;
+
+use super::mapped_pages::Source;
+use crate::fuse::caller::Caller;
+use crate::os::direct;
+
+/// An offset in an open file.
+#[derive(Clone, Copy)]
+pub(in crate::fuse) struct Position {
+    pub(in crate::fuse) fh: FileHandle,
+    pub(in crate::fuse) offset: u64,
+}
+
+/// A WRITE without its data.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::fuse) struct WriteRequest {
+    pub(in crate::fuse) who: Caller,
+    pub(in crate::fuse) fh: FileHandle,
+    pub(in crate::fuse) offset: u64,
+    /// The descriptor's current flags; 0 for pages that the kernel writes back.
+    pub(in crate::fuse) flags: i32,
+    pub(in crate::fuse) source: Source,
+}
+
+impl WriteRequest {
+    pub(super) fn has(&self, flag: i32) -> bool {
+        self.flags & flag == flag
+    }
+
+    /// Whether any of `length` bytes bypass the page cache.
+    pub(super) fn is_direct(&self, length: usize) -> bool {
+        self.has(libc::O_DIRECT) && !direct::whole_blocks(self.offset, length).is_empty()
+    }
+}
