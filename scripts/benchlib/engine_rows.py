@@ -90,7 +90,6 @@ def with_room(backend: Backend, kib: int) -> Row:
 
 # The manual's tables: an operation by each engine, at any size.
 HEADLINE = {
-    "Get from a disk with 1 ms reads": [Row(VLLM, "get", 0, 16, SLOW), Row(SGLANG, "get", 0, 1, SLOW)],
     "Get from memory": [Row(VLLM, "get", 0), Row(SGLANG, "get", 0, 1)],
     "Put into memory": [Row(VLLM, "put", 0), Row(SGLANG, "put", 0)],
 }

@@ -1,6 +1,7 @@
 """What one tenant's gets and puts take while another tenant does one heavy thing (the part `neighbours`)."""
 
 import argparse
+import mmap
 import os
 import shutil
 import statistics
@@ -110,6 +111,13 @@ def cold_readers(scene: Scene) -> Callable[[], object]:
     return read_all(scene, scene.tree)
 
 
+def large_readers(scene: Scene, clients: int) -> Callable[[], object]:
+    fill(scene.tree, clients, os.urandom(8 * MIB))
+    cool(scene)
+    buffer = mmap.mmap(-1, 8 * MIB, mmap.MAP_PRIVATE)
+    return lambda: scene.repeat(clients, lambda client, _: VLLM.get(os.path.join(scene.tree, tree_name(client)), buffer))
+
+
 def prefetch(scene: Scene) -> Callable[[], object]:
     fill(scene.tree, scene.scaled(COLD_VALUES), os.urandom(MIB))
     cool(scene)
@@ -166,6 +174,7 @@ LOADS = {
     "32 O_DIRECT writers, `--direct-io native`": Load(lambda scene: writers(scene, 32, VLLM), options=("--direct-io", "native")),
     "8 cold readers": Load(cold_readers),
     "8 cold readers, no passthrough": Load(cold_readers, options=("--passthrough", "off")),
+    "8 O_DIRECT readers of 8 MiB, no passthrough": Load(lambda scene: large_readers(scene, 8), options=("--passthrough", "off")),
     "8 cold readers of attached values": Load(lambda scene: read_all(scene, scene.directory), has_plain=False, attaches=True),
     "a huge put into a full quota": Load(huge_put),
     "8 writers that never evict": Load(hard_quota_writers),
@@ -261,8 +270,8 @@ def cells(fenced: Latencies, plain: Latencies | None) -> list[str]:
 
 
 def compare_programs(device: Device, args: argparse.Namespace) -> None:
-    """Prints the latencies beside direct writers, of this program and of `--against` in turns."""
-    for name, load in ((name, load) for name, load in LOADS.items() if "O_DIRECT" in name):
+    """Prints the latencies beside direct writers and readers that the daemon serves, of this program and of `--against` in turns."""
+    for name, load in ((name, load) for name, load in LOADS.items() if "O_DIRECT" in name or "no passthrough" in name or load.attaches):
         rounds = {binary: list[Latencies]() for binary in (args.binary, args.against)}
         for turn in range(args.rounds):
             for binary in list(rounds)[:: -1 if turn % 2 else 1]:
@@ -299,7 +308,7 @@ For the figures in brackets, both tenants do the same work in two directories on
   - The writers "that never evict" belong to a tenant whose quota is set with `--evict never`.
   - The load "directory renames" renames a directory of {scene.scaled(RENAMED):,} keys back and forth.
   - The load "listings" repeatedly lists a directory of {scene.scaled(LISTED):,} names.
-  - The writers, the renames and the listings each run for {SECONDS * scene.scale:g} s.
+  - The writers, the O_DIRECT readers, the renames and the listings each run for {SECONDS * scene.scale:g} s.
   - The cold readers and `fencefs prefetch` read {scene.scaled(COLD_VALUES):,} values of 1 MiB from the disk, each value once.
     "Attached values" are files in Mooncake's format, which the mount serves with `--attach-legacy`.
   - The huge put writes one value that is half as large as the busy tenant's quota of {scene.scaled(FULL_MIB):,} MiB.

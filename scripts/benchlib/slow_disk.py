@@ -14,9 +14,11 @@ LONGEST_START = 10
 class SlowDevice(Device):
     """The image is mounted over by a program that makes whoever reads it wait."""
 
+    read_us = READ_US
+
     def mount_image(self) -> None:
         program = helper("slow_disk", self.binary)
-        self.disk = subprocess.Popen([program, self.image, str(READ_US), str(SYNC_US)])
+        self.disk = subprocess.Popen([program, self.image, str(self.read_us), str(SYNC_US)])
         until = time.monotonic() + LONGEST_START
         while not self.is_slow():
             if self.disk.poll() is not None or time.monotonic() > until:
@@ -38,3 +40,9 @@ class SlowDevice(Device):
         if self.is_slow():
             run("umount", "-l", self.image)
             self.disk.wait(LONGEST_START)
+
+
+class LocalDevice(SlowDevice):
+    """Has the latency of a local NVMe drive."""
+
+    read_us = 100

@@ -9,49 +9,26 @@ import os
 import statistics
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 
-from benchlib.devices import Devices, ResidentDevice, drop_caches, run
+from benchlib.devices import Device, Devices, ResidentDevice, drop_caches, run
 from benchlib.engine_clients import build_library
 from benchlib.engine_mounts import options_of
+from benchlib.engines import checkpoint_journal
 from benchlib.page import about, markdown_table
+from benchlib.prompts import LMCACHE_READERS, Prompts
+from benchlib.shapes import FS_NATIVE, SGLANG, VLLM, Backend
+from benchlib.slow_disk import LocalDevice, SlowDevice
 
 KIB = 1 << 10
 # A value's size, and how many a request has: SGLang with Qwen3-Next and with Llama 70B, then vLLM and LMCache with Llama 8B.
-SHAPES = {"512 x 768 KiB": (768 * KIB, 512), "160 x 2.5 MiB": (2560 * KIB, 160), "48 x 8 MiB": (8192 * KIB, 48),
-          "12 x 32 MiB": (32768 * KIB, 12)}
+SHAPES = {"160 x 768 KiB": (768 * KIB, 160), "48 x 2.5 MiB": (2560 * KIB, 48), "16 x 8 MiB": (8192 * KIB, 16),
+          "4 x 32 MiB": (32768 * KIB, 4)}
 PLAIN, PLACES = "ext4", ("on", "off")
 LOOKED_UP, WARM_VALUES, WARM_BYTES = 4096, 1024, 128 * KIB
 HEAD = "**With passthrough** / without (ext4)"
-
-
-class OneThread:
-    """The calls of vLLM's `fs` tier, which moves a request on one thread with O_DIRECT. All keys are in one directory."""
-
-    def __init__(self, directory: str, flags: int = os.O_DIRECT) -> None:
-        self.directory, self.flags = directory, flags
-
-    def put(self, keys: Sequence[str], buffers: Sequence[mmap.mmap]) -> list[bool]:
-        def put_one(path: str, buffer: mmap.mmap) -> bool:
-            is_new = not os.path.exists(path)
-            fd = os.open(f"{path}.tmp", os.O_WRONLY | os.O_CREAT | os.O_EXCL | self.flags, 0o644)
-            written = os.write(fd, buffer)
-            os.close(fd)
-            os.rename(f"{path}.tmp", path)
-            return is_new and written == len(buffer)
-
-        return [put_one(f"{self.directory}/{key}", buffer) for key, buffer in zip(keys, buffers, strict=True)]
-
-    def get(self, keys: Sequence[str], buffers: Sequence[mmap.mmap]) -> list[bool]:
-        def get_one(path: str, buffer: mmap.mmap) -> bool:
-            fd = os.open(path, os.O_RDONLY | self.flags)
-            length = os.readv(fd, [buffer])
-            os.close(fd)
-            return length == len(buffer)
-
-        return [get_one(f"{self.directory}/{key}", buffer) for key, buffer in zip(keys, buffers, strict=True)]
 
 
 class Timings:
@@ -93,28 +70,61 @@ def new_buffers(size: int, count: int) -> list[mmap.mmap]:
     return buffers
 
 
-def time_requests(timings: Timings, directories: dict[str, str]) -> str:
+def lines_of(timings: Timings, rows: Iterable[str]) -> list[list[str]]:
+    return [[row, *(timings.cell(f"{row} {shape}") for shape in SHAPES)] for row in rows]
+
+
+def clients_of(backend: Backend, directories: dict[str, str], readers: Executor | None = None) -> dict[str, Any]:
+    return {place: Prompts(backend, directory, readers) for place, directory in directories.items()}
+
+
+def time_loads(timings: Timings, directories: dict[str, str]) -> list[list[str]]:
+    with ThreadPoolExecutor(LMCACHE_READERS) as readers:
+        rows = {
+            "Load with vLLM's calls": clients_of(VLLM, directories),
+            "Load with SGLang's calls": clients_of(SGLANG, directories),
+            "Load with LMCache's calls": clients_of(FS_NATIVE, directories, readers),
+            "Load with the library": timings.caches,
+        }
+        for shape, (size, count) in SHAPES.items():
+            buffers = new_buffers(size, count)
+            for row, clients in rows.items():
+                keys = new_keys(count)
+                for client in clients.values():
+                    client.put(keys, buffers)
+                checkpoint_journal(timings.disk)
+                for place, _ in timings.turns():
+                    timings.take(f"{row} {shape}", place, functools.partial(clients[place].get, keys, buffers), is_cold=True)
+                for client in clients.values():
+                    client.delete(keys)
+    return lines_of(timings, rows)
+
+
+def time_puts(timings: Timings, directories: dict[str, str]) -> list[list[str]]:
+    rows = {"Put with vLLM's calls": clients_of(VLLM, directories), "Put with the library": timings.caches}
     for shape, (size, count) in SHAPES.items():
         buffers = new_buffers(size, count)
-        for place, cache in timings.turns():
-            for name, client in (("the library", cache), ("vLLM's calls", OneThread(directories[place]))):
+        for place, _ in timings.turns():
+            for row, clients in rows.items():
                 keys = new_keys(count)
-                timings.take(f"Put with {name} {shape}", place, functools.partial(client.put, keys, buffers))
-                timings.take(f"Load with {name} {shape}", place, functools.partial(client.get, keys, buffers), is_cold=True)
-                cache.delete(keys)
-    rows = [f"{work} with {name}" for work in ("Load", "Put") for name in ("the library", "vLLM's calls")]
-    return markdown_table([HEAD, *SHAPES], [[row, *(timings.cell(f"{row} {shape}") for shape in SHAPES)] for row in rows])
+                timings.take(f"{row} {shape}", place, functools.partial(clients[place].put, keys, buffers))
+                clients[place].delete(keys)
+    return lines_of(timings, rows)
 
 
 def time_small_work(timings: Timings, directories: dict[str, str]) -> str:
     rows = [f"Lookup of {LOOKED_UP:,} missing keys", f"Lookup of {LOOKED_UP:,} stored keys, cold", f"Warm get of {WARM_VALUES:,} x 128 KiB"]
-    buffers, plain = new_buffers(WARM_BYTES, WARM_VALUES), OneThread(directories[PLAIN], 0)
+    buffers = new_buffers(WARM_BYTES, WARM_VALUES)
     # Memory that is not aligned keeps the library from using O_DIRECT.
     unaligned = [bytearray(WARM_BYTES) for _ in buffers]
 
+    def get_half(keys: list[str], half: int) -> None:
+        for key, buffer in zip(keys[half::2], buffers[half::2], strict=True):
+            FS_NATIVE.get(f"{directories[PLAIN]}/{key}", buffer)
+
     def get_on_two_threads(keys: list[str]) -> list[bool]:
-        halves = pool.map(lambda half: plain.get(keys[half::2], buffers[half::2]), (0, 1))
-        return [hit for half in halves for hit in half]
+        list(pool.map(functools.partial(get_half, keys), (0, 1)))
+        return [True]
 
     with ThreadPoolExecutor(2) as pool:
         for place, cache in timings.turns():
@@ -134,25 +144,43 @@ def time_small_work(timings: Timings, directories: dict[str, str]) -> str:
     return markdown_table(["The library", HEAD], lines)
 
 
+@contextlib.contextmanager
+def places_on(disk: type[Device], args: argparse.Namespace) -> Iterator[tuple[Timings, dict[str, str]]]:
+    """Plain ext4 and both mounts on a new disk, with their directories."""
+    library = importlib.import_module("fencefs")
+    with Devices(["ext4"], args, ext4_options=("-I", "512"), device=disk) as (device,), contextlib.ExitStack() as stack:
+        options = [*options_of(args.binary), "--size=1GiB"]
+        directories = {PLAIN: device.native}
+        directories |= {mode: device.add_store(mode, *options, f"--passthrough={mode}")[0] for mode in PLACES}
+        caches = {place: stack.enter_context(library.Cache(path)) for place, path in directories.items()}
+        yield Timings(args.rounds, device.mnt, caches), directories
+
+
 def run_requests(args: argparse.Namespace) -> str:
     args.library = args.library or build_library()
     sys.path.insert(0, args.library)
-    library = importlib.import_module("fencefs")
-    with Devices(["ext4"], args, ext4_options=("-I", "512"), device=ResidentDevice) as (device,), contextlib.ExitStack() as stack:
-        options, directories = [*options_of(args.binary), "--size=1GiB"], {PLAIN: device.native}
-        directories |= {mode: device.add_store(mode, *options, f"--passthrough={mode}")[0] for mode in PLACES}
-        caches = {place: stack.enter_context(library.Cache(path)) for place, path in directories.items()}
-        timings = Timings(args.rounds, device.mnt, caches)
-        tables = [time_requests(timings, directories), time_small_work(timings, directories)]
-    return f"""{tables[0]}
+    with places_on(LocalDevice, args) as places:
+        local_loads = time_loads(*places)
+    with places_on(SlowDevice, args) as places:
+        slow_loads = time_loads(*places)
+    with places_on(ResidentDevice, args) as places:
+        puts = time_puts(*places)
+        small_work = time_small_work(*places)
+    return f"""{markdown_table([HEAD, *SHAPES], local_loads + puts)}
 
-{tables[1]}
+{markdown_table([f"From a disk with {SlowDevice.read_us / 1000:g} ms reads", *SHAPES], slow_loads)}
+
+{small_work}
 
 {about(args, True, " and off")}
 - method: each figure is a client's time on a mount, divided by the same client's time on plain ext4. The time on ext4 is in brackets.
   Each time is the median of {args.rounds} rounds, in which plain ext4 and the mounts take turns.
-  The disk is a loop device whose image file is in memory, so the figures show the cost in processor time.
+  The first table's loads read a simulated disk on which a read takes {LocalDevice.read_us / 1000:g} ms.
+  That disk also needs processor time.
+  The puts and the last table use a loop device whose image file is in memory.
   The stores have free space, so fencefs evicts nothing. The kernel's caches are dropped before each load and each cold lookup.
-  The rows "with vLLM's calls" imitate vLLM's `fs` tier, which reads or writes all values of a request on one thread, with O_DIRECT.
+  An engine's load looks up all values of the prompt, and then reads each with one call, with that engine's names and directories.
+  vLLM's `fs` tier does so on one thread with O_DIRECT, SGLang's `file` on one thread through the page cache,
+  and LMCache's `fs_native` on up to {LMCACHE_READERS} threads through the page cache.
   The last row compares the library's warm get on a mount with two threads that read the files from plain ext4 without the library.
 """
