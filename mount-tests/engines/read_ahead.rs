@@ -116,12 +116,12 @@ fn one_tenants_stuck_loads_leave_threads_for_another() {
     let Some(m) = copying() else { return };
     let mut a = loader(&m);
     let mut b = loader(&m);
-    a.run("data = cold(M + '/k', MIB); readers = concurrent.futures.ThreadPoolExecutor(80)");
+    a.run("data = cold(M + '/k', 2 * MIB)[:MIB]; readers = concurrent.futures.ThreadPoolExecutor(80)");
     b.run("os.mkdir(R + '/other'); data = cold(R + '/other/k', 3 * MIB)");
-    let part = Barrier::at(&m, "read.part");
+    let parts = Barrier::at(&m, "read.part");
     a.run("fd = os.open(M + '/k', os.O_DIRECT)");
-    let held = part.hold_first();
     a.run("loads = [readers.submit(pread, fd, MIB, 0) for _ in range(80)]");
+    let held = parts.hold(2);
     wait_until_stuck(&m, &a);
     b.run("assert load(R + '/other/k', os.O_DIRECT) == data");
     a.run("assert not any(load.done() for load in loads)");

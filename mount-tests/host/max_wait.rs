@@ -64,7 +64,7 @@ fn calls_that_a_miss_would_answer_wrongly_wait_and_hold_up_nobody() {
         r#"start; becomes ready; mkdir -p $M/a/b $M/empty $R/listed $R/cleared $R/pool; $F quota $R --tenant pool 9MiB --evict never
            for key in $M/flat $M/a/b/deep $M/a/.fencefs $M/spared $R/{listed,cleared,pool}/key; do echo old > $key; done
            crash
-           waits rm -f $M/flat; waits unlink $M/a/b/deep; waits unlink $M/a/.fencefs; waits rmdir $M/empty; waits chmod 750 $R/cleared
+           waits rm -f $M/flat; waits unlink $M/a/b/deep; mkdir -p $M/a; waits unlink $M/a/.fencefs; waits rmdir $M/empty; waits chmod 750 $R/cleared
            waits sh -c "exec ls $R/listed > names"; waits sh -c "exec cat $R/pool/key > value"
            waits sh -c "echo remove-all tenant=cleared > $R/.fencefs/control"
            timeout 60 sh -ec "[ ! -e $M/spared ]; echo new > $M/config; echo new > $R/listed/key"

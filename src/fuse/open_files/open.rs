@@ -76,10 +76,6 @@ impl Fs {
             move |fs, reply| fs.open_looked_up(Opening { who, flags, reply }, id),
             move |fs, reply, done| match (fs.conclude_open(who, id, done), reply) {
                 (Err(e), OpenReply::Open(reply)) => fs.refuse_open(who, id, e, reply),
-                (Ok(opened), reply) if flags.has(libc::O_DIRECT) => {
-                    fs.read_at_open(&opened);
-                    reply.answer(Ok(opened));
-                }
                 (done, reply) => reply.answer(done),
             },
         );

@@ -11,8 +11,8 @@ use super::parts::{KEPT_FOR, PART_BYTES};
 const MOST_REORDERED_BYTES: u64 = 4 * PART_BYTES;
 /// The kernel asks for this much by itself when a program reads only a header, or touches one mapped page.
 const HEADER_BYTES: u64 = 256 << 10;
-/// A shorter request with O_DIRECT is no piece of a larger call.
-pub(super) const LONG_READ_BYTES: u64 = PART_BYTES / 2 + 1;
+/// A request with O_DIRECT of up to this length is rarely followed by more of the same call.
+const SHORT_READ_BYTES: u64 = PART_BYTES / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pattern {
@@ -47,7 +47,7 @@ impl Progress {
         }
         run.reached = request.end;
         run.has_paused |= run.last_request.replace(now).is_some_and(|last| now >= last + KEPT_FOR);
-        let is_long = if fills_cache { request.end > HEADER_BYTES } else { bytes >= LONG_READ_BYTES };
+        let is_long = if fills_cache { request.end > HEADER_BYTES } else { bytes > SHORT_READ_BYTES };
         if is_long && !run.has_paused { Pattern::Load } else { Pattern::InOrder }
     }
 }

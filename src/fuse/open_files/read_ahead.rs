@@ -12,9 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::handles::OpenedFile;
-use super::parts::{PART_BYTES, Part, Reader, Stream, overlap};
-use super::progress::LONG_READ_BYTES;
+use super::parts::{Part, Reader, Stream, overlap};
 use super::table::{Handle, OpenInode};
 use crate::at_once::at_once;
 use crate::error::Result;
@@ -80,8 +78,11 @@ impl Fs {
         let now = SystemTime::now();
         let attr = at_once(|| self.content_attr(&handle.open)).ok()?;
         let range = overlap(request, &(0..attr.size_bytes));
+        if range.is_empty() || range == (0..attr.size_bytes) {
+            return None;
+        }
         // A writer that has set this ctime is either still open now, or has written all its data.
-        if range.is_empty() || !has_passed(attr.ctime, now) || !self.is_only_read(handle) {
+        if !has_passed(attr.ctime, now) || !self.is_only_read(handle) {
             return None;
         }
         let tenant = handle.open.home.number;
@@ -94,16 +95,6 @@ impl Fs {
             }
         }
         (!claim.needed.is_empty()).then_some(PartRead { range, parts: claim.needed })
-    }
-
-    /// Begins to read a value that was opened with O_DIRECT, if one long request will ask for all of it.
-    pub(super) fn read_at_open(self: &Arc<Self>, opened: &OpenedFile) {
-        if (LONG_READ_BYTES..=PART_BYTES).contains(&opened.attr.size)
-            && self.is_only_read(&opened.handle)
-            && let Some(read) = self.claim_parts(&opened.handle, Stream::Direct(opened.fh.0), &(0..1), true)
-        {
-            read.parts.iter().for_each(|part| self.read_in_background(&opened.handle, part));
-        }
     }
 
     fn read_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<Part>) {
