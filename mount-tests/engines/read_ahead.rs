@@ -10,12 +10,14 @@ use crate::peer::Peer;
 const LOADS: &str = "
 import time
 MIB = 1 << 20
+def let_ctime_pass():
+    read(R + '/.fencefs/status')  # This waits for the last close.
+    time.sleep(0.05)
 def cold(path, length):
     data = os.urandom(length)
     aligned = mmap.mmap(-1, length); aligned[:] = data
     store(path, aligned, os.O_WRONLY | os.O_TRUNC | os.O_DIRECT)
-    read(R + '/.fencefs/status')  # This waits for the last close.
-    while time.time() < os.stat(path).st_ctime + 0.05: time.sleep(0.01)
+    let_ctime_pass()
     return data
 def pread(fd, length, offset, misaligned=0):
     into = memoryview(mmap.mmap(-1, length + misaligned))[misaligned:]
@@ -106,7 +108,7 @@ fn a_change_in_place_outdates_what_was_read_ahead() {
         drop(parts.hold(2));
         assert_eq!(a.finish()["ok"], true);
         a.run(change);
-        a.run("while time.time() < os.stat(key).st_ctime + 0.05: time.sleep(0.01)");
+        a.run("let_ctime_pass()");
         assert_eq!(a.run("pread(fd, MIB, MIB) == bytes(MIB)"), true, "{change}");
     }
 }
