@@ -32,7 +32,7 @@ impl LoanRefusal {
 pub(crate) struct RefusedLoans {
     private: u64,
     client: u64,
-    attached: u64,
+    legacy: u64,
     unverified: u64,
 }
 
@@ -41,7 +41,7 @@ impl RefusedLoans {
         match why {
             LoanRefusal::Private => self.private += 1,
             LoanRefusal::Client => self.client += 1,
-            LoanRefusal::Attached => self.attached += 1,
+            LoanRefusal::Attached => self.legacy += 1,
             LoanRefusal::Unverified => self.unverified += 1,
         }
     }
@@ -51,7 +51,7 @@ impl RefusedLoans {
         let all = [
             (LoanRefusal::Private, self.private),
             (LoanRefusal::Client, self.client),
-            (LoanRefusal::Attached, self.attached),
+            (LoanRefusal::Attached, self.legacy),
             (LoanRefusal::Unverified, self.unverified),
         ];
         all.into_iter().filter(|(_, count)| *count > 0).map(|(why, _)| why)
