@@ -1,6 +1,5 @@
 //! The backing filesystem itself is full: of bytes, or of inodes. The store evicts; half a value is never published.
 
-use crate::barrier::Barrier;
 use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, passthrough_matrix};
 use crate::machine::{can_mount_images, has_linux};
 use crate::shipped;
@@ -342,13 +341,14 @@ fn an_allocation_that_does_not_fit_beside_open_files_evicts_nothing() {
 }
 
 #[test]
+#[cfg(feature = "failpoints")]
 fn a_value_that_fits_is_written_however_late_the_keeper_is() {
     if !can_mount_images() {
         return;
     }
     for (size, options) in [("64M", "--size 1GiB"), ("96M", "--size 1GiB --min-free 30MiB")] {
         let m = Builder::new().mount();
-        let _late = Barrier::at(&m, "keeper.round");
+        let _late = crate::barrier::Barrier::at(&m, "keeper.round");
         let mkfs = format!("export FAILPOINT_BARRIERS={}; mkfs.ext4 -qF", m.name());
         let script = "for n in $(seq 10); do head -c 4M /dev/zero > $D/k$n; done
              dd if=/dev/zero of=$D/large bs=1M count=24
