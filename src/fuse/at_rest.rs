@@ -2,7 +2,7 @@
 //!
 //! Whoever queues work wakes a thread, and the kernel queues a RELEASE before close(2) returns. So no work is
 //! left at a moment when all threads sleep, except for work that waits for a time. Of that, deferred files and
-//! the keeper's next round are brought forward. Deadlines and the pauses before retries are left alone.
+//! the next rounds of the write watch and the keeper are brought forward. Deadlines and the pauses before retries are left alone.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,6 +18,9 @@ pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
+/// The write watch takes one step with a discarded value in each round: it refuses its writes, revokes its descriptors,
+/// truncates it, and counts it anew.
+const WATCH_ROUNDS: usize = 4;
 const OWN_THREAD: &str = "fencefs-at-rest";
 /// Threads that run by the clock, and so never come to rest, by the first 15 bytes of their names.
 const PERIODIC: [&str; 10] = [
@@ -56,6 +59,12 @@ fn comes_to_rest(fs: &Arc<Fs>) -> bool {
     }
     fs.publish_all_deferred();
     fs.workers.settle(PATIENCE);
+    for _ in 0..WATCH_ROUNDS {
+        fs.store.sample_writes();
+        if !all_threads_sleep_by(deadline) {
+            return false;
+        }
+    }
     fs.store.hasten_keeper();
     all_threads_sleep_by(deadline)
 }
