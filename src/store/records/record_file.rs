@@ -79,6 +79,8 @@ pub enum RecordLookup {
 
 /// The reason given for a record that is invalid because it is stored under another key's digest.
 pub(super) const MISPLACED: &str = "its file name does not match its key";
+/// The reason given for a record whose file and attribute disagree on the value's length.
+pub(in crate::store) const OTHER_LENGTH: &str = "its length has changed since it was published";
 
 /// Validates an open file as the record named `digest`. If it is valid, also returns the key that it holds.
 pub fn judge(file: File, tenant_epoch: &TenantEpoch, digest: Digest) -> Result<(RecordLookup, Option<Key>)> {
@@ -126,7 +128,7 @@ pub(in crate::store) fn judge_file(
         return Ok(Validation::Invalid("it was published in another epoch"));
     }
     if !rec.editing && rec.payload_bytes != attr.size_bytes {
-        return Ok(Validation::Invalid("its length has changed since it was published"));
+        return Ok(Validation::Invalid(OTHER_LENGTH));
     }
     let Some(key) = rec.key_at(digest).cloned() else {
         return Ok(Validation::Invalid(MISPLACED));

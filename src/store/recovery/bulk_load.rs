@@ -15,7 +15,7 @@ use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Attr, FileHandle, Timespec, memory};
 use crate::store::Store;
-use crate::store::evict::Heat;
+use crate::store::evict::{Heat, Slot};
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::recounts::is_allocated_ahead;
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
@@ -59,6 +59,8 @@ pub(super) struct LoadRow {
     warmth: u64,
     /// The offset of the key in `Batch::keys`.
     at: u32,
+    /// The slot of a value's directory, which [`link_directories`] finds. It means nothing if the key is not a valid path.
+    parent: Slot,
     length: u16,
     heat: Heat,
     handle: FileHandle,
@@ -75,6 +77,12 @@ const ALLOCATED_AHEAD: u8 = 16;
 impl LoadRow {
     fn is_marked(&self, mark: u8) -> bool {
         self.marks & mark != 0
+    }
+
+    /// The row's key, among the `keys` of its batch.
+    fn key<'a>(&self, keys: &'a [u8]) -> &'a [u8] {
+        let at = self.at as usize;
+        &keys[at..at + usize::from(self.length)]
     }
 }
 
@@ -119,6 +127,7 @@ impl Batch {
                 seen.saved_rank.rank.into()
             },
             at: u32::try_from(self.keys.len()).map_err(too_much)?,
+            parent: Slot::default(),
             length: u16::try_from(key.len()).map_err(too_much)?,
             heat: seen.saved_rank.heat,
             handle: seen.handle,
@@ -151,7 +160,7 @@ impl Batch {
     /// Takes the value that is to be evicted first.
     fn pop_coldest(&mut self) -> Option<(LoadRow, Result<Key>)> {
         let row = self.values.pop()?;
-        let key = Key::new(self.key(&row));
+        let key = Key::new(row.key(&self.keys));
         self.keys.truncate(row.at as usize);
         Some((row, key))
     }
@@ -161,35 +170,30 @@ impl Batch {
         self.values.shrink_to_fit();
         self.dirs.shrink_to_fit();
     }
-
-    fn key(&self, row: &LoadRow) -> &[u8] {
-        let at = row.at as usize;
-        &self.keys[at..at + usize::from(row.length)]
-    }
 }
 
 impl Store {
     /// Links the records of all `batches` into the index.
-    pub(super) fn fill(&self, batches: Vec<Batch>) -> Result<()> {
+    pub(super) fn fill(&self, mut batches: Vec<Batch>) -> Result<()> {
         step!("recover.commit");
         memory::release_free_pages();
         let mut index = self.index.lock();
         index.reserve(batches.iter().map(Batch::len).sum());
-        link_directories(&mut index, &batches)?;
+        link_directories(&mut index, &mut batches)?;
         link_values(&mut index, batches)
     }
 }
 
 /// Links the directories that have records, and then the other parents of all values. As that precedes any value, a path
 /// that is both a value's key and a directory goes to the directory.
-fn link_directories(index: &mut Index, batches: &[Batch]) -> Result<()> {
+fn link_directories(index: &mut Index, batches: &mut [Batch]) -> Result<()> {
     let step = LongStep::begin(Phase::FindingDirectories);
     let mut dirs: Vec<(&Batch, &DirRow)> =
         batches.iter().flat_map(|b| b.dirs.iter().map(move |d| (b, d))).collect();
     dirs.sort_by_key(|(_, DirRow { row, .. })| (row.length, row.warmth));
     for (batch, dir) in dirs {
-        let key = Key::new(batch.key(&dir.row))?;
-        if directory_of(index, batch, &key, Some(dir))?.is_none() {
+        let key = Key::new(dir.row.key(&batch.keys))?;
+        if directory_of(index, &batch.tenant_epoch, &key, Some(dir))?.is_none() {
             log::warn!(
                 "the directory {key} of tenant {} is not shown: its key is not a valid path",
                 batch.tenant_epoch.tenant
@@ -197,18 +201,26 @@ fn link_directories(index: &mut Index, batches: &[Batch]) -> Result<()> {
         }
         step.advance(1);
     }
-    for batch in batches {
-        // The path of the last value's parent, which exists.
-        let mut linked: &[u8] = &[];
-        for rows in batch.values.chunks(REPORTED_AT_ONCE) {
-            for key in rows.iter().map(|row| batch.key(row)) {
-                let parent = &key[..key.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
-                if parent != linked && directory_of(index, batch, &Key::new(key)?, None)?.is_some() {
-                    linked = parent;
-                }
+    batches.iter_mut().try_for_each(|batch| link_parents(index, batch, &step))
+}
+
+/// Links the missing parents of a batch's values, and notes each value's parent in its row.
+fn link_parents(index: &mut Index, batch: &mut Batch, step: &LongStep) -> Result<()> {
+    let Batch { tenant_epoch, keys, values, .. } = batch;
+    let mut last_path: &[u8] = &[];
+    let mut last_parent = index.tenants[tenant_epoch.number as usize].node;
+    for rows in values.chunks_mut(REPORTED_AT_ONCE) {
+        for row in &mut *rows {
+            let key = row.key(keys);
+            let path = &key[..key.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
+            if path != last_path
+                && let Some(parent) = directory_of(index, tenant_epoch, &Key::new(key)?, None)?
+            {
+                (last_path, last_parent) = (path, parent);
             }
-            step.advance(rows.len());
+            row.parent = last_parent.slot();
         }
+        step.advance(rows.len());
     }
     Ok(())
 }
@@ -241,9 +253,14 @@ fn link_values(index: &mut Index, mut batches: Vec<Batch>) -> Result<()> {
 /// Adds the missing ancestors of `key` to the index, and returns its parent directory. If `key` itself names a
 /// directory, pass that directory's record as `own`: the function then also adds the directory, and returns it instead
 /// of the parent. Returns `None` if the key is not a valid path.
-fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow>) -> Result<Option<NodeId>> {
+fn directory_of(
+    index: &mut Index,
+    home: &TenantEpoch,
+    key: &Key,
+    own: Option<&DirRow>,
+) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
-    let mut at = index.tenants[batch.tenant_epoch.number as usize].node;
+    let mut at = index.tenants[home.number as usize].node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next() {
         match (index.entry(at.slot(), part), parts.peek().is_none(), own) {
@@ -260,10 +277,9 @@ fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow
 
 fn place(index: &mut Index, batch: &Batch, row: &LoadRow, key: &Key) -> Result<()> {
     let pathless_dir = index.tenants[batch.tenant_epoch.number as usize].unspelled;
-    let name = key.path().and_then(Iterator::last);
-    let id = match (directory_of(index, batch, key, None)?, name) {
-        (Some(parent), Some(name)) if index.entry(parent.slot(), name).is_none() => {
-            link(index, parent, name, row, None)?
+    let id = match key.path().and_then(Iterator::last) {
+        Some(name) if index.entry(row.parent, name).is_none() => {
+            link(index, index.id_of(row.parent), name, row, None)?
         }
         _ => link(index, pathless_dir, key.as_bytes(), row, None)?,
     };
