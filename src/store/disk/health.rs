@@ -203,6 +203,11 @@ impl Health {
         self.has_damaged.load(Ordering::SeqCst) && self.state.lock().damaged.contains(&value)
     }
 
+    /// Returns whether a disk error may have cost a value that the index still lists.
+    pub(in crate::store) fn is_in_doubt(&self, value: ValueId) -> bool {
+        self.is_failed() || self.has_loss() || self.is_damaged(value)
+    }
+
     /// The values with a write error of their own that are not deleted yet.
     pub(in crate::store) fn damaged(&self) -> BTreeSet<ValueId> {
         self.state.lock().damaged.clone()

@@ -22,8 +22,7 @@ impl Store {
             return Err(Error::new(Kind::Unsupported, "the name must be looked up by its path"));
         }
         drop(index);
-        let health = self.disk.health();
-        let is_in_doubt = health.is_failed() || health.has_loss() || health.is_damaged(id.0);
+        let is_in_doubt = self.disk.health().is_in_doubt(id.0);
         let is_there = match is_in_doubt || self.capacity().ttls().lacks_deadlines() {
             true => self.attr(id)?.is_some(),
             false => !self.has_expired(id),

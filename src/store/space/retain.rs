@@ -80,8 +80,7 @@ impl Capacity<'_> {
 
     /// Returns whether the index alone shows that a value is there, and that `who` may read it.
     pub(crate) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
-        let health = self.disk.health();
-        if !self.has_had_retentions() || health.is_failed() || health.has_loss() || health.is_damaged(id.0) {
+        if !self.has_had_retentions() || self.disk.health().is_in_doubt(id.0) {
             return false;
         }
         let index = self.index.lock();
