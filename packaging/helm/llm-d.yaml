@@ -14,7 +14,7 @@ decode:
   initContainers:
     - name: adapters
       # Put your registry before the name.
-      image: fencefs-adapters:0.5.0
+      image: fencefs-adapters:0.6.0
       args: [/adapters]
       volumeMounts:
         - {name: adapters, mountPath: /adapters}

@@ -17,7 +17,7 @@ servingEngineSpec:
       initContainer:
         name: adapters
         # Put your registry before the name.
-        image: fencefs-adapters:0.5.0
+        image: fencefs-adapters:0.6.0
         args: [/adapters]
         extraVolumeMounts:
           - {name: adapters, mountPath: /adapters}

@@ -68,7 +68,7 @@ spec:
       serviceAccountName: fencefs-binder
       containers:
         - name: binder
-          image: fencefs-csi:0.5.0
+          image: fencefs-csi:0.6.0
           # The variable replaces these arguments, with which an image of 0.5.0 does nothing.
           args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
           env: [{name: FENCEFS_CSI_COMMAND, value: bind-claims}]

@@ -122,7 +122,7 @@ spec:
       serviceAccountName: fencefs-csi
       containers:
         - name: driver
-          image: fencefs-csi:0.5.0
+          image: fencefs-csi:0.6.0
           args:
             - --endpoint=unix:///csi/csi.sock
             - --mount=/srv/fencefs/mnt

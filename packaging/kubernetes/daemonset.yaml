@@ -59,7 +59,7 @@ spec:
       hostPID: true
       containers:
         - name: fencefs
-          image: fencefs:0.5.0
+          image: fencefs:0.6.0
           args:
             - mount
             - --foreground
@@ -121,7 +121,7 @@ spec:
               readOnly: true
         # Gives this pod the CPU weight of the 250m that reservation.yaml requests.
         - name: cpu-weight
-          image: fencefs-csi:0.5.0
+          image: fencefs-csi:0.6.0
           # Version 0.5.0 ignores FENCEFS_CSI_COMMAND, and idles with these arguments.
           args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
           env:
