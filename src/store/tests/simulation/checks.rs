@@ -86,6 +86,8 @@ pub(super) struct Outcome<'a> {
     pub(super) next_victim: Vec<Path>,
     /// The staged values that the step's removal covers.
     pub(super) staged: Vec<NodeId>,
+    /// The bytes of the held keys before the step. The step may evict a lent key, which frees nothing on the disk.
+    pub(super) held_bytes: u64,
 }
 
 impl World<'_> {
@@ -469,7 +471,7 @@ impl World<'_> {
             require!(account.keys == keys as u64, "keys are miscounted: {name} has {keys}, {account:?}");
             let on_disk = bytes_below(&store.path().join("data/t").join(name));
             let excuses = [(
-                self.has_met_errors && self.open_files.is_editing(Some(name)),
+                (self.has_met_errors || self.has_inherited_errors) && self.open_files.is_editing(Some(name)),
                 "an open edit after an error",
             )];
             require!(

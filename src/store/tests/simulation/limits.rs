@@ -131,7 +131,7 @@ impl World<'_> {
     }
 
     /// The held keys whose eviction is forbidden, or would free nothing of the binding limit.
-    fn held_keys(&self) -> impl Iterator<Item = HeldFile> {
+    pub(super) fn held_keys(&self) -> impl Iterator<Item = HeldFile> {
         let is_of_disk = !matches!(self.binding, Binding::Quota | Binding::MaxKeys);
         self.open_files.on_disk().into_iter().filter(move |it| !it.is_deleted && (it.edits || is_of_disk))
     }
@@ -164,7 +164,7 @@ impl World<'_> {
         let needs = length
             + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
             + 4 * BLOCK_BYTES
-            + self.held_keys().map(|it| it.bytes).sum::<u64>()
+            + outcome.held_bytes
             + if own.reserve_bytes > 0 || !self.is_under_pressure { directories } else { 0 };
         // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
         let own_reserve = self.accounts[path.tenant].bytes.min(own.reserve_bytes + LONGEST_VALUE);

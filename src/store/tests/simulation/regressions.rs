@@ -337,3 +337,19 @@ fn a_reserve_protects_an_empty_key_from_a_lack_of_bytes() {
     ];
     passes("ext4", WITH_FIFO, ops);
 }
+
+#[test]
+fn a_block_that_an_error_hid_in_an_open_edit_is_counted_at_rest_after_a_restart() {
+    // With this name, a retention takes a block.
+    let path = Path::top("a").join(&"p".repeat(30));
+    for call in 0..16 {
+        let steps = [
+            put(&path, 20_000).into(),
+            Op::Hold { path: path.clone(), edits: true }.into(),
+            Step { op: Op::Retain(path.clone(), 1), fault: Some(Fault::Once { call, errno: libc::EDQUOT }) },
+            Op::Restart { is_clean: true, runs_fsck: false }.into(),
+            Op::Rest.into(),
+        ];
+        passes("ext4", WITH_CHECKSUMS, steps);
+    }
+}

@@ -99,6 +99,8 @@ pub(super) struct World<'a> {
     pub(super) broken: Option<(&'static str, i32)>,
     /// An error was injected since the last start.
     pub(super) has_met_errors: bool,
+    /// An edit was open after an error, and a checkpoint has carried its count over to this start.
+    pub(super) has_inherited_errors: bool,
     /// An in-place write ran into the full disk in this step, so only part of its data may have been written.
     pub(super) is_write_cut: bool,
     /// Tenants whose mkdir, rmdir or change of limits failed. The next start may find that operation done, or partly
@@ -159,6 +161,7 @@ impl<'a> World<'a> {
             is_squeezed: false,
             broken: None,
             has_met_errors: false,
+            has_inherited_errors: false,
             is_write_cut: false,
             in_doubt: BTreeSet::new(),
             waiting_limits: None,
@@ -227,6 +230,7 @@ impl<'a> World<'a> {
             self.fail_file(path);
         }
         let (next_victim, staged) = (self.next_victim(op), self.staged_under(op));
+        let held_bytes = self.held_keys().map(|it| it.bytes).sum();
         // No file outlives such a store. Its close is no part of the stop, so it must not meet the stop's fault.
         if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
             self.open_files.let_go_of_all();
@@ -285,6 +289,7 @@ impl<'a> World<'a> {
             was_moving,
             has_disk_failed,
             next_victim,
+            held_bytes,
             staged,
         };
         self.check(outcome)?;
@@ -455,8 +460,11 @@ impl<'a> World<'a> {
         let is_faulted = injector.0.borrow().has_failed;
         self.open_files.has_crashed_unasked |= injector.0.borrow().has_crashed;
         drop(injector);
+        let had_errors = self.has_met_errors || self.has_inherited_errors;
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
+        self.has_inherited_errors =
+            had_errors && self.open_files.is_editing(None) && self.store().recovery.is_from_checkpoint();
         self.open_files.connect(self.store());
         Ok(is_faulted)
     }
