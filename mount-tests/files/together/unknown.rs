@@ -1,9 +1,10 @@
 //! Programs of which the daemon knows nothing, since it has process numbers of its own, as in a container without the host's.
 
+use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::harness::{Mount, can_mount, each_with, wait_until};
+use crate::harness::{Mount, can_mount, each_with};
 
 /// Runs a test on a daemon that no program has a number for.
 fn each_apart(body: impl Fn(&mut Mount)) {
@@ -14,14 +15,13 @@ fn each_apart(body: impl Fn(&mut Mount)) {
     let mut holder = Command::new("unshare")
         .args(["--pid", "--fork", "--kill-child", "cat"])
         .stdin(Stdio::piped())
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+    // The echo shows that cat runs. Newer kernels let the mount command join earlier, and become the first process.
+    holder.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+    holder.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     let namespace = PathBuf::from(format!("/proc/{}/ns/pid_for_children", holder.id()));
-    // The link leads nowhere until there is a first process.
-    assert!(wait_until(std::time::Duration::from_secs(10), || namespace
-        .read_link()
-        .is_ok_and(|to| { to != PathBuf::from("/proc/self/ns/pid").read_link().unwrap() })));
     // The namespace has no /proc of its own, through which a daemon would open its supervisor's files.
     each_with(|builder| builder.unsupervised().within("pid", &namespace), body);
     drop(holder.stdin.take());
