@@ -150,8 +150,9 @@ impl Batch {
         self.values.sort_unstable_by_key(|row| Reverse((row.warmth, row.at)));
         let mut keys = Vec::with_capacity(self.keys.len());
         for row in self.dirs.iter_mut().map(|dir| &mut dir.row).chain(&mut self.values) {
-            let from = std::mem::replace(&mut row.at, keys.len() as u32) as usize;
-            keys.extend_from_slice(&self.keys[from..from + usize::from(row.length)]);
+            let key = row.key(&self.keys);
+            row.at = keys.len() as u32;
+            keys.extend_from_slice(key);
         }
         self.keys = keys;
         self.shrink();
