@@ -579,9 +579,10 @@ impl Mount {
         Peer::start([&self.keys(), &self.mnt, &self.scratch])
     }
 
-    /// The status without the tenants' traffic.
+    /// The status at rest, without the tenants' traffic.
     #[track_caller]
     pub(crate) fn holdings(&self) -> Value {
+        self.wait_for_rest();
         let mut status = self.status();
         status["tenants"].as_array_mut().unwrap().iter_mut().for_each(drop_traffic);
         status

@@ -123,6 +123,8 @@ fn what_fencefs_tells_is_read_only_and_unlisted() {
                 .ends_with("t/default/0/6/4/64c719bce58a6a9d621f9888577b399c")
         );
         assert_eq!(fs::read(m.record_of("a/b")).unwrap(), b"v");
+        // Until its release, the file takes an epoch as its writer's condition.
+        m.wait_for_rest();
         for name in ["digest", "tenant", "epoch", "path"] {
             let name = format!("user.fencefs.{name}");
             assert_eq!(setxattr(&k, &name, b"1", XattrFlags::empty()), Err(Errno::PERM), "{name}");
