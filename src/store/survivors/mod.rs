@@ -39,6 +39,8 @@
 //!   open.
 //! - A new file carries its tenant in an extended attribute.
 //!   If the disk failed when that attribute was written, the next daemon counts the file for no tenant.
+//! - The next daemon cannot see which descriptor of a file is closed.
+//!   So an in-place edit keeps its key from eviction until the file's readers have closed it too.
 //! - The daemon uses at most half of its file descriptors to track files from before its start.
 //!   If there are more such files, the log says how many are not tracked.
 //! - A daemon that lacks the capabilities `CAP_DAC_READ_SEARCH` and `CAP_LEASE` does not find most of the

@@ -88,6 +88,8 @@ pub(super) struct Outcome<'a> {
     pub(super) staged: Vec<NodeId>,
     /// The bytes of the held keys before the step. The step may evict a lent key, which frees nothing on the disk.
     pub(super) held_bytes: u64,
+    /// Before the step, the store had deleted records to ask about. They keep their tenant until the keeper's next round.
+    pub(super) had_loans: bool,
 }
 
 impl World<'_> {
@@ -471,7 +473,7 @@ impl World<'_> {
             require!(account.keys == keys as u64, "keys are miscounted: {name} has {keys}, {account:?}");
             let on_disk = bytes_below(&store.path().join("data/t").join(name));
             let excuses = [(
-                (self.has_met_errors || self.has_inherited_errors) && self.open_files.is_editing(Some(name)),
+                (self.has_met_errors || self.has_inherited_errors) && self.is_editing(Some(name)),
                 "an open edit after an error",
             )];
             require!(
@@ -501,6 +503,7 @@ impl World<'_> {
         if matches!(outcome.op, Op::Background)
             && self.writers.iter().all(Option::is_none)
             && self.open_files.holds_nothing()
+            && !is_excused("removed tenants leave memory", &[(outcome.had_loans, "records that may be lent")])
         {
             let entries = store.index.lock().tenants_in_use();
             // A file that is open from before a crash refers to its tenant, as any open file does.
@@ -560,7 +563,7 @@ impl World<'_> {
             };
             let is_stuck = account.bytes > quota
                 && !is_hard
-                && !self.open_files.is_editing(Some(name))
+                && !self.is_editing(Some(name))
                 && seen.tree.iter().any(can_evict);
             require!(
                 !(matches!(outcome.op, Op::Background) && is_stuck),

@@ -133,7 +133,7 @@ impl World<'_> {
     /// The held keys whose eviction is forbidden, or would free nothing of the binding limit.
     pub(super) fn held_keys(&self) -> impl Iterator<Item = HeldFile> {
         let is_of_disk = !matches!(self.binding, Binding::Quota | Binding::MaxKeys);
-        self.open_files.on_disk().into_iter().filter(move |it| !it.is_deleted && (it.edits || is_of_disk))
+        self.held_files().into_iter().filter(move |it| !it.is_deleted && (it.edits || is_of_disk))
     }
 
     /// How many of these keys of a tenant are certainly not held.
@@ -143,8 +143,7 @@ impl World<'_> {
 
     /// Whether deleted files exceed a quota, which has the tenant's new values refused.
     fn hoards(&self, name: &str) -> bool {
-        let deleted: u64 =
-            self.open_files.on_disk().iter().filter(|it| it.is_deleted).map(|it| it.bytes).sum();
+        let deleted: u64 = self.held_files().iter().filter(|it| it.is_deleted).map(|it| it.bytes).sum();
         deleted > self.model.limits_of(name).quota_bytes.unwrap_or(STORE_QUOTA_BYTES)
     }
 

@@ -196,28 +196,8 @@ impl OpenFiles {
         self.left_in_staging = None;
     }
 
-    /// Each file that is held or lent, once, as the filesystem reports it.
-    pub(super) fn on_disk(&self) -> Vec<HeldFile> {
-        let held = self.held.iter().map(|it| (&it.file, it.tenant, it.edits));
-        let survivors = self.survivors.iter().map(|it| (&it.file, it.tenant, it.edits));
-        let mut by_inode = HashMap::new();
-        for (file, tenant, edits) in held.chain(survivors) {
-            let attr = crate::os::stat(&**file).unwrap();
-            let new = HeldFile { tenant, bytes: attr.allocated_bytes(), is_deleted: !attr.named, edits };
-            by_inode.entry(attr.ino).or_insert(new).edits |= edits;
-        }
-        by_inode.into_values().collect()
-    }
-
     pub(super) fn holds_nothing(&self) -> bool {
         self.held.is_empty() && self.survivors.is_empty()
-    }
-
-    /// Whether a value of this tenant, or of any, is held open for writing.
-    pub(super) fn is_editing(&self, tenant: Option<&str>) -> bool {
-        let held = self.held.iter().map(|it| (it.edits, it.tenant));
-        let mut all = held.chain(self.survivors.iter().map(|it| (it.edits, it.tenant)));
-        all.any(|(edits, of)| edits && tenant.is_none_or(|tenant| tenant == of))
     }
 }
 
@@ -227,6 +207,39 @@ pub(super) fn is_intact(file: &File, data: Data) -> bool {
 }
 
 impl World<'_> {
+    /// Each file that is held or lent, once, as the filesystem reports it.
+    pub(super) fn held_files(&self) -> Vec<HeldFile> {
+        let held = self.open_files.held.iter().map(|it| (&it.file, it.tenant, it.edits));
+        let survivors = self.open_files.survivors.iter().map(|it| (&it.file, it.tenant, it.edits));
+        let inherited = self.inherited_edits();
+        let mut by_inode = HashMap::new();
+        for (file, tenant, edits) in held.chain(survivors) {
+            let attr = crate::os::stat(&**file).unwrap();
+            let edits = edits || attr.named && inherited.contains(&attr.ino);
+            let new = HeldFile { tenant, bytes: attr.allocated_bytes(), is_deleted: !attr.named, edits };
+            by_inode.entry(attr.ino).or_insert(new).edits |= edits;
+        }
+        by_inode.into_values().collect()
+    }
+
+    /// The inodes of the edits from before the last start. Each lasts until its readers have closed the file too.
+    fn inherited_edits(&self) -> HashSet<u64> {
+        let survivors: HashMap<_, _> = self.store().survivors().all().into_iter().collect();
+        let inherited = self.store().writes.all().into_iter().filter(|it| survivors.contains_key(&it.node));
+        inherited.map(|it| it.file.metadata().unwrap().ino()).collect()
+    }
+
+    /// Whether a value of this tenant, or of any, is being edited.
+    pub(super) fn is_editing(&self, tenant: Option<&str>) -> bool {
+        self.held_files().iter().any(|it| it.edits && tenant.is_none_or(|tenant| tenant == it.tenant))
+    }
+
+    /// Whether the store lists deleted records that may be lent.
+    pub(super) fn has_loans(&self) -> bool {
+        let loans = &self.store().index.lock().loans;
+        loans.deleted.len() > 0 || !loans.is_idle()
+    }
+
     pub(super) fn hold(&mut self, path: &Path, edits: bool) -> Result<()> {
         let store = Arc::clone(self.store());
         let id = node(&store, path)?;

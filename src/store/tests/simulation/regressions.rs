@@ -353,3 +353,19 @@ fn a_block_that_an_error_hid_in_an_open_edit_is_counted_at_rest_after_a_restart(
         passes("ext4", WITH_CHECKSUMS, steps);
     }
 }
+
+#[test]
+fn a_removed_tenant_leaves_memory_once_its_records_are_known_not_to_be_lent() {
+    let lent = Path::top("default").join("lent");
+    let ops = [
+        put(&Path::top("a").join("key"), 100),
+        put(&lent, 0),
+        Op::Hold { path: lent, edits: false },
+        Op::Rest,
+        Op::Remove { tenant: None, mode: Mode::Physical, at_once: true },
+        Op::RemoveTenant("a"),
+        Op::Background,
+        Op::Background,
+    ];
+    passes("ext4", WITH_BUCKETS_AND_FSYNC, ops);
+}

@@ -231,6 +231,7 @@ impl<'a> World<'a> {
         }
         let (next_victim, staged) = (self.next_victim(op), self.staged_under(op));
         let held_bytes = self.held_keys().map(|it| it.bytes).sum();
+        let had_loans = self.has_loans();
         // No file outlives such a store. Its close is no part of the stop, so it must not meet the stop's fault.
         if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
             self.open_files.let_go_of_all();
@@ -290,6 +291,7 @@ impl<'a> World<'a> {
             has_disk_failed,
             next_victim,
             held_bytes,
+            had_loans,
             staged,
         };
         self.check(outcome)?;
@@ -318,7 +320,7 @@ impl<'a> World<'a> {
             | Op::Truncate { path, .. }
             | Op::Age(path)
             | Op::Rename { from: path, .. }
-                if self.open_files.is_editing(Some(path.tenant)) =>
+                if self.is_editing(Some(path.tenant)) =>
             {
                 return None;
             }
@@ -464,7 +466,7 @@ impl<'a> World<'a> {
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
         self.has_inherited_errors =
-            had_errors && self.open_files.is_editing(None) && self.store().recovery.is_from_checkpoint();
+            had_errors && self.is_editing(None) && self.store().recovery.is_from_checkpoint();
         self.open_files.connect(self.store());
         Ok(is_faulted)
     }
