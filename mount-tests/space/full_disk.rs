@@ -255,6 +255,32 @@ PY",
     });
 }
 
+/// The write watch is held before its truncation, and a second descriptor keeps the release from coming.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_value_that_has_filled_the_disk_frees_its_room_at_its_close() {
+    modes(|m, mount| {
+        let script = format!(
+            "$F umount $W/mnt; FAILPOINTS=staged.empty=pause $F mount $S $W/mnt {mount}
+             python3 - $D <<'PY'
+import errno, os, sys
+from unittest import TestCase
+os.chdir(sys.argv[1])
+block, fails = os.urandom(1 << 20), TestCase().assertRaises
+never = os.open('never', os.O_WRONLY | os.O_CREAT)
+os.dup(never)
+with fails(OSError):
+    for _ in range(100): os.write(never, block)
+with fails(OSError) as close: os.close(never)
+assert close.exception.errno == errno.ENOSPC
+with open('fits', 'wb') as value: value.write(20 * block)
+assert os.listdir() == ['fits'] and open('fits', 'rb').read() == 20 * block
+PY"
+        );
+        on_small_disk(m, "", mount, &script);
+    });
+}
+
 /// Another program takes whatever is freed: that is no use to anybody, and no reason to lose every key.
 #[test]
 fn eviction_stops_where_others_take_what_it_frees() {

@@ -217,7 +217,7 @@ assert measured([on]) == [0]",
     );
 }
 
-/// Growth in place that has come to rest counts, while its editor stays: others make room for it.
+/// Growth in place that has come to rest counts, while its editor stays: others make room for it. A truncation counts too.
 #[test]
 fn an_editor_that_stays_is_counted_when_it_rests() {
     run_away(
@@ -229,7 +229,10 @@ def grown(): s = os.statvfs(D); return (before.f_bfree - s.f_bfree) * s.f_frsize
 until = time.monotonic() + 60
 while grown() < 8 << 20 and time.monotonic() < until: time.sleep(0.05)
 assert 8 << 20 <= grown() < 9 << 20, grown()
-os.ftruncate(fd, 1 << 20); os.close(fd)",
+os.ftruncate(fd, 1 << 20)
+while grown() >= 1 << 20 and time.monotonic() < until: time.sleep(0.05)
+assert grown() < 1 << 20, grown()
+os.close(fd)",
     );
 }
 

@@ -49,10 +49,15 @@ impl Fs {
             return reply.ok();
         };
         let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
-        let is_slow = self.closes_slowly(&handle, Some(attr));
+        let frees_room = writing.integrity.is_doomed() && !self.store.has_ample_room();
+        let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
         let run = move |fs: &Arc<Fs>, _: &_| {
             let refusal = fs.refusal_for_heir(who, &writing, &attr);
-            Ok((fs.flush_write(who, handle.opened_by, &writing, &attr)?, refusal))
+            let flushed = fs.flush_write(who, handle.opened_by, &writing, &attr);
+            if frees_room && flushed.is_err() {
+                writing.staged.lock().free_lost_room();
+            }
+            Ok((flushed?, refusal))
         };
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
             Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),

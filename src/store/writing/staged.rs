@@ -242,6 +242,18 @@ impl Staged {
         synced().inspect_err(|e| self.state.fail(e))
     }
 
+    /// Truncates the file of a value that has failed for lack of room, unless a descriptor can still read it.
+    /// The write watch or the last close would do so too, but too late for the writer's next put.
+    pub(crate) fn free_lost_room(&self) {
+        let is_lost = self.is_doomed() && self.lost().kind() == Kind::NoSpace && self.state.fail_unclaimed();
+        if !is_lost || !self.store.writes.cut_off(self.node, &self.state, false) {
+            return;
+        }
+        if let Err(e) = os::truncate(&*self.file, 0) {
+            log::warn!("cannot truncate a discarded value: {e}");
+        }
+    }
+
     /// Deletes the staged file and its pending node, unless the value is already published.
     pub fn discard(&mut self) {
         if self.progress == PublishProgress::Staged {
