@@ -29,7 +29,21 @@ fn writers_do_not_outrun_the_invalidation_of_evicted_keys() {
     );
 }
 
-/// A working directory pins the old entry, and each invalidation takes longer than a removal waits for a file's.
+#[test]
+fn a_removal_waits_for_the_slow_invalidation_of_an_open_key() {
+    each_with(
+        |b: Builder| b.env("FAILPOINTS", "invalidate.entry=sleep(100)"),
+        |m| {
+            std::fs::write(m.key("k"), "old").unwrap();
+            m.wait_for_rest();
+            let _open = std::fs::File::open(m.key("k")).unwrap();
+            m.control("remove-all tenant=default").0.unwrap();
+            assert!(!m.key("k").exists());
+        },
+    );
+}
+
+/// A working directory pins the old entry, and each invalidation is slow.
 #[test]
 fn kept_directories_are_listed_and_take_keys_after_a_removal_that_was_watched() {
     for (kernel, scope) in [("", "tenant=default"), ("", "scope=global"), (OLD_KERNEL, "tenant=default")] {

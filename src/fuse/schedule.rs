@@ -105,7 +105,7 @@ impl Fs {
             unanswered.is_none()
         });
         if is_fenced {
-            return self.workers.fences().park(seen, deadline, attempt);
+            return self.wait_for_fence(seen, deadline, attempt);
         }
         let (fs, slow) = (Arc::clone(self), is_slow.then(|| self.workers.begin_slow_change()));
         self.workers.run(move || {
@@ -113,9 +113,19 @@ impl Fs {
             let is_done =
                 if on == RunOn::Loop { fs.workers.pace().of(|| attempt(!waits)) } else { attempt(!waits) };
             if !is_done {
-                fs.workers.fences().park(seen, deadline, attempt);
+                fs.wait_for_fence(seen, deadline, attempt);
             }
         });
+    }
+
+    /// Parks a request that a fence has refused. The kernel may hold a directory's lock for it meanwhile.
+    fn wait_for_fence(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
+        let fenced = self.cache.count_fenced_request();
+        let counted = move |is_last| {
+            let _fenced = &fenced;
+            attempt(is_last)
+        };
+        self.workers.fences().park(seen, deadline, Box::new(counted));
     }
 
     /// Runs a request once, on the pool.

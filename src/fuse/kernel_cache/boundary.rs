@@ -5,6 +5,9 @@
 //! The wait for the kernel is independent of the number of keys only for a global removal on Linux 6.16 or
 //! later.
 //!
+//! A removal waits a second for the kernel to drop the names of open files, and only 50 ms while a call
+//! waits for a fence with its locks. If that is too short, stat(2) finds those names until they are dropped.
+//!
 //! Before Linux 6.18, getcwd(3) in a tenant's directory can fail after a removal, until some process looks up
 //! the directory's path again.
 //!

@@ -107,6 +107,8 @@ pub(super) struct KernelCache {
     has_inherited_listings: AtomicBool,
     replaced: Mutex<HashSet<NodeId>>,
     maps_uncached: AtomicBool,
+    /// Each request that waits for a fence holds a clone of this.
+    fenced_requests: Arc<()>,
 }
 
 fn is_closed(home: &TenantEpoch) -> bool {
@@ -130,6 +132,7 @@ impl KernelCache {
             has_inherited_listings: AtomicBool::new(false),
             replaced: Mutex::default(),
             maps_uncached: AtomicBool::new(false),
+            fenced_requests: Arc::default(),
         }
     }
 

@@ -6,7 +6,8 @@
 
 use std::collections::HashSet;
 use std::os::fd::AsFd;
-use std::sync::mpsc;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use fuser::INodeNo;
@@ -20,7 +21,7 @@ use crate::store::{NodeId, ROOT};
 use crate::sync::Mutex;
 use crate::workers::pool::Job;
 
-/// How long one entry may take before its directory counts as locked.
+/// How long one entry may take before its directory counts as locked, if a request waits for a fence.
 const ENTRY_WAIT: Duration = Duration::from_millis(50);
 /// How long a removal waits for all its entries.
 const ENTRIES_WAIT: Duration = Duration::from_secs(1);
@@ -28,6 +29,19 @@ const ENTRIES_WAIT: Duration = Duration::from_secs(1);
 const FORGETS_WAIT: Duration = Duration::from_millis(2);
 
 const PRUNED_AT_ONCE: usize = 4096;
+
+/// Waits until all senders of `forgotten` are gone, and returns whether that was before `deadline`.
+/// Whenever an entry is slow, `gives_up` can end the wait early.
+fn are_forgotten(forgotten: &Receiver<()>, deadline: Instant, gives_up: impl Fn() -> bool) -> bool {
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        match forgotten.recv_timeout(left.min(ENTRY_WAIT)) {
+            Err(RecvTimeoutError::Disconnected) => return true,
+            Err(RecvTimeoutError::Timeout) if left <= ENTRY_WAIT || gives_up() => return false,
+            Err(RecvTimeoutError::Timeout) | Ok(()) => {}
+        }
+    }
+}
 
 impl KernelCache {
     /// Invalidates the nodes below the directories of tenants. `known` has each directory after its entries.
@@ -91,7 +105,8 @@ impl KernelCache {
     /// answered before.
     ///
     /// The topmost directories go first, and get all the time. Each takes the entries below it along, and would otherwise hide the
-    /// directory that `keep_directories` makes in its place. The kernel renews the entry of a removed file by itself.
+    /// directory that `keep_directories` makes in its place. The kernel renews the entry of a removed file by itself,
+    /// unless the file is open.
     pub(super) fn forget_entries(&self, nodes: &[NodeId]) -> bool {
         let Some(lanes) = self.unawaited.lock().clone() else { return true };
         let is_topmost = |id: &&NodeId| {
@@ -113,14 +128,13 @@ impl KernelCache {
         };
         let (others, topmost) = (queue(others), queue(topmost));
         let deadline = Instant::now() + ENTRIES_WAIT;
-        let are_forgotten = |forgotten: mpsc::Receiver<()>, wait: Duration| loop {
-            if let Err(e) =
-                forgotten.recv_timeout(wait.min(deadline.saturating_duration_since(Instant::now())))
-            {
-                return e == mpsc::RecvTimeoutError::Disconnected;
-            }
-        };
-        are_forgotten(topmost, ENTRIES_WAIT) && are_forgotten(others, ENTRY_WAIT)
+        let may_be_locked = || Arc::strong_count(&self.fenced_requests) > 1;
+        are_forgotten(&topmost, deadline, || false) && are_forgotten(&others, deadline, may_be_locked)
+    }
+
+    /// Counts a request as waiting for a fence, until the result is dropped.
+    pub(in crate::fuse) fn count_fenced_request(&self) -> Arc<()> {
+        Arc::clone(&self.fenced_requests)
     }
 
     /// Drops what the mount noted about nodes that are no more.
