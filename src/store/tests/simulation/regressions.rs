@@ -369,3 +369,15 @@ fn a_removed_tenant_leaves_memory_once_its_records_are_known_not_to_be_lent() {
     ];
     passes("ext4", WITH_BUCKETS_AND_FSYNC, ops);
 }
+
+#[test]
+fn an_edit_above_its_tenants_quota_is_evicted_by_a_close_before_a_crash() {
+    let path = Path::top("b").join("edited");
+    let ops = [
+        put(&path, 9000),
+        Op::Hold { path, edits: true },
+        Op::SetLimits("b", TenantLimits { quota_bytes: Some(8192), ..TenantLimits::default() }),
+        Op::FailSync(AfterFailure::Crash),
+    ];
+    passes("ext4", WITH_BUCKETS_AND_FSYNC, ops);
+}

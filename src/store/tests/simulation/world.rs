@@ -238,7 +238,6 @@ impl<'a> World<'a> {
         }
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
-        let evictions = self.evictions().since(&evictions_before);
         let has_disk_failed = self.store().disk_status().failures > failures;
         let restarts = injector.0.borrow().has_crashed
             || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));
@@ -246,6 +245,10 @@ impl<'a> World<'a> {
         if restarts {
             self.open_files.outlive(self.writers.iter().flatten(), self.disk);
             self.writers.fill_with(|| None);
+        }
+        // The close of a held edit may have evicted its key.
+        let evictions = self.evictions().since(&evictions_before);
+        if restarts {
             self.store = None;
             self.waiting_limits = None;
         }
