@@ -263,18 +263,20 @@ fn a_value_that_has_filled_the_disk_frees_its_room_at_its_close() {
         let script = format!(
             "$F umount $W/mnt; FAILPOINTS=staged.empty=pause $F mount $S $W/mnt {mount}
              python3 - $D <<'PY'
-import errno, os, sys
+import contextlib, errno, os, sys
 from unittest import TestCase
 os.chdir(sys.argv[1])
-block, fails = os.urandom(1 << 20), TestCase().assertRaises
-never = os.open('never', os.O_WRONLY | os.O_CREAT)
-os.dup(never)
-with fails(OSError):
-    for _ in range(100): os.write(never, block)
-with fails(OSError) as close: os.close(never)
-assert close.exception.errno == errno.ENOSPC
-with open('fits', 'wb') as value: value.write(20 * block)
-assert os.listdir() == ['fits'] and open('fits', 'rb').read() == 20 * block
+block = os.urandom(1 << 20)
+for name, flag in ('never', os.O_CREAT), ('.', os.O_TMPFILE):
+    never = os.open(name, os.O_WRONLY | flag)
+    os.dup(never)
+    with TestCase().assertRaises(OSError) as write:
+        for _ in range(100): os.write(never, block)
+    assert write.exception.errno == errno.ENOSPC
+    with contextlib.suppress(OSError): os.close(never)
+    with open('fits', 'wb') as value: value.write(20 * block)
+    assert os.listdir() == ['fits'] and open('fits', 'rb').read() == 20 * block
+    os.unlink('fits')
 PY"
         );
         on_small_disk(m, "", mount, &script);

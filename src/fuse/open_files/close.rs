@@ -54,7 +54,7 @@ impl Fs {
         let run = move |fs: &Arc<Fs>, _: &_| {
             let refusal = fs.refusal_for_heir(who, &writing, &attr);
             let flushed = fs.flush_write(who, handle.opened_by, &writing, &attr);
-            if frees_room && flushed.is_err() {
+            if frees_room {
                 writing.staged.lock().free_lost_room();
             }
             Ok((flushed?, refusal))

@@ -134,6 +134,14 @@ impl Fs {
                     reply.answer(synced.map(|()| n))
                 });
             }
+            // An unnamed file has no FLUSH that would free its room.
+            Err(e) if may_evict && !self.store.has_ample_room() => {
+                let writing = self.handle(request.fh).ok().and_then(|handle| handle.writing.clone());
+                if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {
+                    writing.staged.lock().free_lost_room();
+                }
+                reply.answer(Err(e));
+            }
             written => reply.answer(written),
         }
     }

@@ -1,5 +1,6 @@
 //! Measures the free space of the backing filesystem, and defines how much of it must stay free.
 
+use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -35,6 +36,13 @@ impl Disk {
     /// Notes that a record was evicted. Some filesystems (btrfs) need a sync before its blocks show up as free.
     pub(in crate::store) fn note_evicted(&self) {
         self.late_space.note_evicted();
+    }
+
+    /// Truncates a file and measures the free space, which makes a full btrfs release the blocks.
+    pub(in crate::store) fn free_blocks_of(&self, file: &File) -> Result<()> {
+        os::truncate(file, 0)?;
+        self.note_evicted();
+        self.space().map(drop)
     }
 
     pub(in crate::store) fn min_free_bytes(&self) -> u64 {

@@ -249,8 +249,8 @@ impl Staged {
         if !is_lost || !self.store.writes.cut_off(self.node, &self.state, false) {
             return;
         }
-        if let Err(e) = os::truncate(&*self.file, 0) {
-            log::warn!("cannot truncate a discarded value: {e}");
+        if let Err(e) = self.store.disk.free_blocks_of(&self.file) {
+            log::warn!("cannot free the room of a discarded value: {e}");
         }
     }
 
