@@ -170,11 +170,10 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
         assert!(!stderr.contains(" evicts 1"), "{stderr}");
     }
     m.shell("rm $R/a/k").ok();
-    let said = reload_with_file(&m, &["--evict=lru"]).ok();
-    assert!(
-        said.contains("quota from 40 MiB to 1 MiB") && said.contains("reserve from none to 70 MiB"),
-        "{said}"
-    );
+    // The keeper may apply the limits before the reload does.
+    reload_with_file(&m, &["--evict=lru"]).ok();
+    let limits = tenants(&m);
+    assert!(limits.contains("tenant a: quota 1 MiB") && limits.contains("70 MiB"), "{limits}");
     assert!(!status(&m, ".").contains("does not fit"));
 }
 

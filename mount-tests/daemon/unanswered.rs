@@ -105,11 +105,12 @@ fn who_waits_for_a_daemon_that_dies_is_told_that_the_request_is_durable() {
             let mut command = Command::new(BINARY);
             command.arg("remove-all").arg(&m.mnt).args(["--tenant", "a", "--timeout", "10m"]);
             command.args(json.then_some("--json"));
-            let waiting =
+            let mut waiting =
                 command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
             assert!(wait_until(PATIENCE, || requests(m).len() > asked));
             let number = crate::removal::generation(requests(m).last().unwrap());
-            std::thread::sleep(Duration::from_millis(200));
+            // The command reports the failed attempt once it has had the daemon's answer.
+            std::io::Read::read_exact(waiting.stderr.as_mut().unwrap(), &mut [0]).unwrap();
             m.kill();
             let output = waiting.wait_with_output().unwrap();
             let said = String::from_utf8_lossy(&output.stderr).into_owned();

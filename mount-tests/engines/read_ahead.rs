@@ -11,7 +11,7 @@ const LOADS: &str = "
 import time
 MIB = 1 << 20
 def let_ctime_pass():
-    read(R + '/.fencefs/status')  # This waits for the last close.
+    at_rest()
     time.sleep(0.05)
 def cold(path, length):
     data = os.urandom(length)

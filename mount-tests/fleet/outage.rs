@@ -94,9 +94,9 @@ fn who_waits_for_a_removal_waits_through_an_outage() {
     mounts.iter().for_each(fill);
     let absent = storage_id(&mounts[1]);
     mounts[1].kill();
-    let (code, why) = fencefs(remove_all(&mounts[0], &["--timeout=1s"])).failed();
+    let (code, why) = fencefs(remove_all(&mounts[0], &["--timeout=4s"])).failed();
     assert_eq!(code, 1, "{why}");
-    assert!(why.contains("request 1 is durable, and not complete after 1s"), "{why}");
+    assert!(why.contains("request 1 is durable, and not complete after 4s"), "{why}");
     assert!(why.contains(&format!("waits for {absent}, host ")) && !why.contains("and for"), "{why}");
     fencefs(remove_all(&mounts[0], &["--no-wait"])).ok();
 

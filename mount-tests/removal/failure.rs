@@ -148,7 +148,9 @@ fn a_step_that_fails_once_is_tried_again_by_itself() {
                 let number = generation(&control.ask("remove-all tenant=a"));
                 let second = control.line();
                 drop(half);
-                if !AFTER_THE_ACK.contains(step) {
+                // The line has the state at its own time, and the second attempt comes after only 100 ms.
+                let is_overtaken = second["state"] == "complete" && second["failed_attempts"] == 1;
+                if !AFTER_THE_ACK.contains(step) && !is_overtaken {
                     assert_eq!(second["state"], "failed", "{step}: {second}");
                     assert!(
                         second["last_error"].as_str().is_some_and(|t| t.contains(step)),

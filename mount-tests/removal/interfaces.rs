@@ -193,8 +193,9 @@ fn the_command_fails_while_the_removal_does() {
         let listed = requests(m);
         assert_eq!(listed.len(), 1);
         assert_ne!(listed[0]["state"], "complete");
-        stuck.release();
         assert!(fencefs(["retry", &mnt]).ok().contains("attempted again now"));
+        stuck.release();
+        fencefs(["retry", &mnt]).ok();
         wait_complete(m, &format!("generation={}", generation(&listed[0])));
         assert_empty(m, "a");
         let said = fencefs(["retry", &mnt, "--generation", "1"]).ok();

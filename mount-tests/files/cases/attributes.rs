@@ -55,6 +55,7 @@ fn u073_tar_sees_no_file_change() {
 fn u074_reads_move_no_time() {
     case(|m| {
         shell(m, "echo x > $M/t1; head -c 1M /dev/zero > $M/t2; mkdir $M/d; echo y > $M/d/k").ok();
+        m.wait_for_rest();
         let look = "stat -c '%y %z %s %i' $M/t1 $M/t2 $M/d/k; stat -c '%y %z %i' $M/d $M";
         let before = shell(m, look).ok();
         shell(

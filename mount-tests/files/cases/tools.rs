@@ -73,6 +73,7 @@ fn u085_locks() {
                 shell(m, "[ $(cat $W/count) = 180 ]; rm $W/count").ok();
                 // Nobody has it open: it goes like any other.
                 python(m, "for n in range(100): write(M + '/more%d' % n, bytes(1 << 20))").ok();
+                m.wait_for_rest();
                 assert_eq!(m.control("evict to=0").0, Ok(()));
                 assert!(
                     wait_until(PATIENCE, || m.status_number("keys") == 0),
