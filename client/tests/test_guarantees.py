@@ -270,4 +270,5 @@ def test_clear_can_leave_out_an_absent_host(mounts, tmp_path, caplog):
             assert cache.submit_put(["k"], [b"value"]).wait().results == [True]
             with pytest.raises(TimeoutError, match=f"{storage}|not accepted"):
                 cache.clear(timeout=0.3)
-        here.run("umount", here.root)
+        # The clear that has timed out may still have the control file open.
+        here.run("umount", "--lazy", here.root)
