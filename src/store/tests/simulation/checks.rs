@@ -551,8 +551,10 @@ impl World<'_> {
             let holds = account.bytes
                 <= (quota + if is_hard { 0 } else { self.retained(Some(name)).bytes }).max(before.bytes)
                     + if is_hard { 0 } else { slack };
+            let has_only_kept_directories =
+                matches!(outcome.op, Op::Remove { .. } | Op::FinishRemovals) && account.keys == 0;
             require!(
-                holds || !is_hard && !publishes,
+                holds || !is_hard && !publishes || has_only_kept_directories,
                 "a tenant passes its quota: {name} has {} of {quota} bytes",
                 account.bytes
             );
