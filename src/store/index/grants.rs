@@ -58,11 +58,7 @@ impl Index {
     /// value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old value's size.
     /// If several staged values will replace the same value, the old size is subtracted only once.
     pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
-        let mut by_key: HashMap<NodeId, u64> = HashMap::new();
-        for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
-            let bytes = by_key.entry(self.replaced_by(id).unwrap_or(id)).or_default();
-            *bytes = bytes.saturating_add(grant.bytes);
-        }
+        let by_key = self.grants_by_key(number);
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
@@ -70,6 +66,16 @@ impl Index {
         let lengthened = if tenant.never_evicts() { tenant.home.relocation.lengthened_left() } else { 0 };
         let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)
+    }
+
+    /// Sums a tenant's grants by the value that each file will replace, or else by the file itself.
+    pub(in crate::store) fn grants_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
+        let mut by_key: HashMap<NodeId, u64> = HashMap::new();
+        for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
+            let bytes = by_key.entry(self.replaced_by(id).unwrap_or(id)).or_default();
+            *bytes = bytes.saturating_add(grant.bytes);
+        }
+        by_key
     }
 
     /// Returns the bytes that usage counts for a node, or 0 if it is not linked.

@@ -1,5 +1,6 @@
 //! The bytes that eviction cannot take under a quota, or on the disk.
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
 
 use super::Capacity;
@@ -54,12 +55,25 @@ impl Capacity<'_> {
         };
         let mut bytes: u64 = tenants.iter().filter(|tenant| tenant.charged_bytes() > 0).map(of_tenant).sum();
         if obstacle >= Obstacle::InUse {
+            if let Some(number) = limit.tenant() {
+                bytes += self.bytes_under_grants(index, number, put, obstacle);
+                bytes = bytes.min(limit.stored(index));
+            }
             bytes = bytes.saturating_add(limit.granted(index));
         }
         if obstacle >= Obstacle::Passing {
             bytes = bytes.saturating_add(limit.reserved(index));
         }
         bytes
+    }
+
+    /// The bytes of evictable values that are granted to the files which overwrite them. Evicting them frees
+    /// nothing of the tenant's quota.
+    fn bytes_under_grants(&self, index: &Index, tenant: u32, put: Put, obstacle: Obstacle) -> u64 {
+        let spared = LazyCell::new(|| self.spared_values(index, put, obstacle));
+        let is_evictable = |id| index.linked(id).is_ok_and(|node| !node.pinned) && !spared.contains(&id);
+        let grants = index.grants_by_key(tenant).into_iter().filter(|(id, _)| is_evictable(*id));
+        grants.map(|(id, bytes)| bytes.min(index.counted_bytes(id))).sum()
     }
 
     /// Returns whether eviction can take `bytes` of the store for `put` without meeting any obstacle.

@@ -381,3 +381,18 @@ fn an_edit_above_its_tenants_quota_is_evicted_by_a_close_before_a_crash() {
     ];
     passes("ext4", WITH_BUCKETS_AND_FSYNC, ops);
 }
+
+#[test]
+fn a_put_does_not_evict_a_value_whose_room_is_granted_to_its_overwrite() {
+    let [overwritten, other] = ["overwritten", "other"].map(|name| Path::top("a").join(name));
+    let limits =
+        |kib: u64, evict| TenantLimits { quota_bytes: Some(kib << 10), evict, ..TenantLimits::default() };
+    let ops = [
+        Op::SetLimits("a", limits(56, TenantEviction::Never)),
+        put(&overwritten, 20_000),
+        Op::Open { writer: 0, path: overwritten, data: Data { tag: 85, length: 9000 } },
+        Op::SetLimits("a", limits(18, TenantEviction::Auto)),
+        put(&other, 9000),
+    ];
+    passes("ext4", WITH_FIFO, ops);
+}
