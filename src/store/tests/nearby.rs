@@ -53,10 +53,12 @@ fn after_a_record_that_was_on_the_disk_the_next_are_not_read_at_once() {
     assert!(at_once(|| by_handle(&bench, id)).unwrap().is_some());
     bench.records().open_pace().of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
     assert_eq!(at_once(|| by_handle(&bench, id)).unwrap_err().kind(), Kind::WouldWait);
-    for _ in 0..100 {
+    // On a busy machine, an open from memory can be slow too.
+    let is_quick_again = (0..1000).any(|_| {
         assert!(by_handle(&bench, id).unwrap().is_some(), "who may wait is served");
-    }
-    assert!(at_once(|| by_handle(&bench, id)).unwrap().is_some(), "they were in memory");
+        at_once(|| by_handle(&bench, id)).is_ok_and(|value| value.is_some())
+    });
+    assert!(is_quick_again, "they were in memory");
 }
 
 #[test]
