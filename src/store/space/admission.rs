@@ -116,6 +116,7 @@ impl Capacity<'_> {
         match misfit {
             Some(Misfit { obstacle: Obstacle::Surplus, missing_bytes, used_bytes, .. }) => {
                 self.choose_surplus(put, missing_bytes, used_bytes) == Err(End::Lacking)
+                    && self.tenant_with_most_empty_directories(level.limit).is_none()
             }
             Some(misfit) => misfit.obstacle <= Obstacle::InUse,
             None => level.limit == Limit::MaxKeys && self.is_out_of_keys(level, put, adds),
@@ -127,10 +128,10 @@ impl Capacity<'_> {
         let limit = misfit.level.limit;
         match misfit.obstacle {
             Obstacle::Passing => Some(End::RoomComes),
-            Obstacle::Surplus => {
-                let victims = self.choose_surplus(put, misfit.missing_bytes, misfit.used_bytes);
-                victims.map(|victims| self.evict_chosen(victims)).err()
-            }
+            Obstacle::Surplus => match self.choose_surplus(put, misfit.missing_bytes, misfit.used_bytes) {
+                Err(End::Lacking) if self.reclaim_directories_for_room(limit) => Some(End::Enough),
+                victims => victims.map(|victims| self.evict_chosen(victims)).err(),
+            },
             _ if self.reclaim_directories_for_room(limit) => Some(End::Enough),
             // A client may use a directory at any moment, so no reserve is given up in order to empty one.
             Obstacle::Directories if self.index.lock().tenants[put.tenant as usize].reserve_bytes == 0 => {

@@ -20,9 +20,13 @@ const CRASH: Op = Op::Restart { is_clean: false, runs_fsck: false };
 
 /// Runs operations under the settings of a seed, with all checks of the simulation.
 fn passes(filesystem: &str, seed: u64, steps: impl IntoIterator<Item = impl Into<Step>>) {
+    passes_with(filesystem, Setup::of(seed), steps);
+}
+
+fn passes_with(filesystem: &str, setup: Setup, steps: impl IntoIterator<Item = impl Into<Step>>) {
     let _global = crate::store::tests::GLOBAL.lock();
     let mut steps = steps.into_iter().map(Into::into);
-    if let Some((history, failure)) = super::run(&Disk::of(filesystem), Setup::of(seed), |_| steps.next()) {
+    if let Some((history, failure)) = super::run(&Disk::of(filesystem), setup, |_| steps.next()) {
         panic!("step {} fails: {failure}", history.len());
     }
 }
@@ -395,4 +399,31 @@ fn a_put_does_not_evict_a_value_whose_room_is_granted_to_its_overwrite() {
         put(&other, 9000),
     ];
     passes("ext4", WITH_FIFO, ops);
+}
+
+#[test]
+fn a_full_tenant_that_never_evicts_can_empty_a_key_that_has_another_writer() {
+    let path = Path::top("a").join("key");
+    let limits =
+        TenantLimits { quota_bytes: Some(8192), evict: TenantEviction::Never, ..TenantLimits::default() };
+    let ops = [
+        Op::SetLimits("a", limits),
+        put(&path, 1),
+        Op::Open { writer: 0, path: path.clone(), data: Data { tag: 2, length: 1 } },
+        put(&path, 0),
+        Op::Rest,
+    ];
+    passes("ext4", WITH_FIFO, ops);
+}
+
+#[test]
+fn a_put_takes_the_room_of_empty_directories_if_a_neighbours_last_key_reaches_into_its_reserve() {
+    let key = |tenant, number: usize| Path::top(tenant).join(&number.to_string());
+    let directory = |number| Op::MakeDir(Path::top("default").join(&format!("{number:d>150}")));
+    let reserve = TenantLimits { reserve_bytes: Some(212 << 10), ..TenantLimits::default() };
+    let mut ops = vec![Op::SetLimits("a", reserve), put(&key("b", 0), 100)];
+    ops.extend((0..5).map(|number| put(&key("a", number), 50_000)));
+    ops.extend((0..56).map(directory));
+    ops.push(put(&key("b", 1), 50_000));
+    passes_with("ext4", Setup::pressing(WITH_FIFO, Binding::Quota), ops);
 }
