@@ -8,13 +8,13 @@ use super::steps::{Data, Op, Path};
 use super::world::{World, Writer};
 use crate::config::{Declaration, DeclaredSettings, TenantsFile, limits};
 use crate::error::{Error, Kind, Result};
-use crate::key::RecordKind;
+use crate::key::{Key, RecordKind};
 use crate::ledger::Pending;
-use crate::os::{self, SetTime, Timespec};
+use crate::os::{self, RenameHow, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::disk::superseded::OpeningStore;
 use crate::store::space::retention::SKIPPED_SECONDS;
-use crate::store::tests::{key, owner, tenant};
+use crate::store::tests::{owner, tenant};
 use crate::store::{NodeId, SetAttr, Staged, Store};
 
 /// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.
@@ -27,7 +27,7 @@ pub(super) fn gone() -> Error {
 pub(super) fn node(store: &Store, path: &Path) -> Result<NodeId> {
     match path.key.as_str() {
         "" => store.tenant_node(&tenant(path.tenant)),
-        joined => store.find_key(&tenant(path.tenant), &key(joined.as_bytes()))?.ok_or_else(gone),
+        joined => store.find_key(&tenant(path.tenant), &Key::new(joined.as_bytes())?)?.ok_or_else(gone),
     }
 }
 
@@ -43,6 +43,22 @@ fn write(file: &File, offset: usize, data: Data) -> Result<()> {
 }
 
 impl World<'_> {
+    /// Renames a key. As on a mount, the values that are being written for it follow it.
+    fn rename(&self, from: (NodeId, &[u8]), to: (NodeId, &[u8]), how: RenameHow) -> Result<()> {
+        let store = self.store();
+        store.rename(from, to, how)?;
+        for Writer { staged, .. } in self.writers.iter().flatten() {
+            let Ok((dir, name)) = store.last_place(staged.node()) else { continue };
+            let place = (dir, &name[..]);
+            if place == from {
+                store.retarget(staged, to.0, to.1)?;
+            } else if place == to && how == RenameHow::Exchange {
+                store.retarget(staged, from.0, from.1)?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn act(&mut self, op: &Op) -> Result<()> {
         let store = self.store().clone();
         let parent = |path: &Path| node(&store, &path.parent());
@@ -66,7 +82,7 @@ impl World<'_> {
             Op::Edit { path, offset, data } => self.edit(path, *offset, *data),
             Op::Truncate { path, length } => store.truncate(node(&store, path)?, *length as u64),
             Op::Rename { from, to, how } => {
-                store.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how).map(drop)
+                self.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how)
             }
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
             Op::Supersede(path) => {

@@ -90,6 +90,8 @@ pub(super) struct Outcome<'a> {
     pub(super) held_bytes: u64,
     /// Before the step, the store had deleted records to ask about. They keep their tenant until the keeper's next round.
     pub(super) had_loans: bool,
+    /// Before the step, the bytes on the disk of each tenant whose count was in doubt.
+    pub(super) doubted_bytes: BTreeMap<&'static str, u64>,
 }
 
 impl World<'_> {
@@ -458,6 +460,20 @@ impl World<'_> {
         Ok(())
     }
 
+    fn bytes_on_disk(&self, name: &str) -> u64 {
+        bytes_below(&self.store().path().join("data/t").join(name))
+    }
+
+    /// Whether an error may have hidden a block of an open edit, which is counted only at the edit's end.
+    fn is_count_in_doubt(&self, name: &str) -> bool {
+        (self.has_met_errors || self.has_inherited_errors) && self.is_editing(Some(name))
+    }
+
+    pub(super) fn doubted_bytes(&self) -> BTreeMap<&'static str, u64> {
+        let doubted = self.accounts.iter().filter(|(name, _)| self.is_count_in_doubt(name));
+        doubted.map(|(name, account)| (*name, self.bytes_on_disk(name) + account.attached_bytes)).collect()
+    }
+
     fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
@@ -471,11 +487,8 @@ impl World<'_> {
                 .filter(|(path, entry)| path.tenant == *name && **entry != Entry::Dir)
                 .count();
             require!(account.keys == keys as u64, "keys are miscounted: {name} has {keys}, {account:?}");
-            let on_disk = bytes_below(&store.path().join("data/t").join(name));
-            let excuses = [(
-                (self.has_met_errors || self.has_inherited_errors) && self.is_editing(Some(name)),
-                "an open edit after an error",
-            )];
+            let on_disk = self.bytes_on_disk(name);
+            let excuses = [(self.is_count_in_doubt(name), "an open edit after an error")];
             require!(
                 is_excused("a tenant's usage equals the disk", &excuses)
                     || account.bytes - account.attached_bytes == on_disk,
@@ -548,13 +561,15 @@ impl World<'_> {
             let limits = seen.limits_of(name);
             let (Some(quota), Some(before)) = (limits.quota_bytes, self.accounts.get(name)) else { continue };
             let is_hard = limits.evict == TenantEviction::Never;
+            let bytes_before = before.bytes.max(outcome.doubted_bytes.get(name).copied().unwrap_or(0));
             let holds = account.bytes
-                <= (quota + if is_hard { 0 } else { self.retained(Some(name)).bytes }).max(before.bytes)
+                <= (quota + if is_hard { 0 } else { self.retained(Some(name)).bytes }).max(bytes_before)
                     + if is_hard { 0 } else { slack };
             let has_only_kept_directories =
                 matches!(outcome.op, Op::Remove { .. } | Op::FinishRemovals) && account.keys == 0;
+            let excuses = [(has_only_kept_directories, "directories that a removal keeps")];
             require!(
-                holds || !is_hard && !publishes || has_only_kept_directories,
+                !is_hard && !publishes || is_excused("a tenant's quota holds", &excuses) || holds,
                 "a tenant passes its quota: {name} has {} of {quota} bytes",
                 account.bytes
             );

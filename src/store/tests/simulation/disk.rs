@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
@@ -174,6 +175,19 @@ fn bytes_in(parent: BorrowedFd<'_>, name: impl rustix::path::Arg) -> u64 {
         };
     }
     bytes
+}
+
+/// The inode numbers of the files below a directory.
+pub(super) fn inodes_below(dir: &Path) -> Vec<u64> {
+    let mut inodes = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let entry = entry.unwrap();
+        match entry.file_type().unwrap().is_dir() {
+            true => inodes.extend(inodes_below(&entry.path())),
+            false => inodes.push(entry.ino()),
+        }
+    }
+    inodes
 }
 
 /// What the injected errors have done in one step.

@@ -7,6 +7,7 @@
 use super::Verdict;
 use super::actions::node;
 use super::checks::{Outcome, require};
+use super::disk::inodes_below;
 use super::model::{Entry, Model};
 use super::open_files::HeldFile;
 use super::skips::is_excused;
@@ -141,9 +142,11 @@ impl World<'_> {
         keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
     }
 
-    /// Whether deleted files exceed a quota, which has the tenant's new values refused.
+    /// Whether deleted and removed files exceed a quota, which has the tenant's new values refused.
     fn hoards(&self, name: &str) -> bool {
-        let deleted: u64 = self.held_files().iter().filter(|it| it.is_deleted).map(|it| it.bytes).sum();
+        let in_trash = inodes_below(&self.disk.store().join("data/.trash"));
+        let has_no_key = |file: &&HeldFile| file.is_deleted || in_trash.contains(&file.inode);
+        let deleted: u64 = self.held_files().iter().filter(has_no_key).map(|it| it.bytes).sum();
         deleted > self.model.limits_of(name).quota_bytes.unwrap_or(STORE_QUOTA_BYTES)
     }
 

@@ -46,6 +46,7 @@ impl Drop for Held {
 /// The file behind some descriptors of a program.
 pub(super) struct HeldFile {
     pub(super) tenant: &'static str,
+    pub(super) inode: u64,
     pub(super) bytes: u64,
     pub(super) is_deleted: bool,
     pub(super) edits: bool,
@@ -216,7 +217,13 @@ impl World<'_> {
         for (file, tenant, edits) in held.chain(survivors) {
             let attr = crate::os::stat(&**file).unwrap();
             let edits = edits || attr.named && inherited.contains(&attr.ino);
-            let new = HeldFile { tenant, bytes: attr.allocated_bytes(), is_deleted: !attr.named, edits };
+            let new = HeldFile {
+                tenant,
+                inode: attr.ino,
+                bytes: attr.allocated_bytes(),
+                is_deleted: !attr.named,
+                edits,
+            };
             by_inode.entry(attr.ino).or_insert(new).edits |= edits;
         }
         by_inode.into_values().collect()

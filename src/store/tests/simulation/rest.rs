@@ -15,6 +15,10 @@ impl World<'_> {
         for writer in 0..WRITERS {
             self.step(&Op::Close { writer }.into())?;
         }
+        // The close of an edit can evict its key, so it must happen within a step.
+        while self.is_editing(None) {
+            self.step(&Op::LetGo.into())?;
+        }
         self.open_files.close_all();
         for op in [Op::LetGo, Op::FinishRemovals, Op::CollectTrash, Op::Background] {
             self.step(&op.into())?;

@@ -232,6 +232,7 @@ impl<'a> World<'a> {
         let (next_victim, staged) = (self.next_victim(op), self.staged_under(op));
         let held_bytes = self.held_keys().map(|it| it.bytes).sum();
         let had_loans = self.has_loans();
+        let doubted_bytes = self.doubted_bytes();
         // No file outlives such a store. Its close is no part of the stop, so it must not meet the stop's fault.
         if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
             self.open_files.let_go_of_all();
@@ -295,6 +296,7 @@ impl<'a> World<'a> {
             next_victim,
             held_bytes,
             had_loans,
+            doubted_bytes,
             staged,
         };
         self.check(outcome)?;
