@@ -8,6 +8,7 @@ use std::time::Instant;
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
 use super::parts::Stream;
+use super::pending_write::PendingWrite;
 use super::progress::Pattern;
 use super::request::{Position, WriteRequest};
 use super::table::Handle;
@@ -112,9 +113,14 @@ impl Fs {
         }
     }
 
+    /// The value that is being written through a handle.
+    fn pending_write_of(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
+        self.handle(fh).ok()?.writing.clone()
+    }
+
     /// Notes that a write was not made: its value is not whole.
     fn miss_write(&self, fh: FileHandle, e: Error) -> Error {
-        if let Some(writing) = self.handle(fh).ok().and_then(|handle| handle.writing.clone()) {
+        if let Some(writing) = self.pending_write_of(fh) {
             writing.integrity.fail(&e);
         }
         e
@@ -136,7 +142,7 @@ impl Fs {
             }
             // An unnamed file has no FLUSH that would free its room.
             Err(e) if may_evict && !self.store.has_ample_room() => {
-                let writing = self.handle(request.fh).ok().and_then(|handle| handle.writing.clone());
+                let writing = self.pending_write_of(request.fh);
                 if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {
                     writing.staged.lock().free_lost_room();
                 }

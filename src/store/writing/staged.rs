@@ -64,6 +64,8 @@ pub struct Staged {
     pub(super) inheritance: Inheritance,
     /// The data was synced by [`Staged::write_out`], so the record may be marked as synced.
     pub(super) written_out: bool,
+    /// [`Staged::free_lost_room`] has truncated the file.
+    has_freed_room: bool,
     /// The client that writes the value. The eviction order groups one client's consecutive keys into a run.
     pub opener: Option<Opener>,
     pub(super) state: Arc<StagedState>,
@@ -244,13 +246,18 @@ impl Staged {
 
     /// Truncates the file of a value that has failed for lack of room, unless a descriptor can still read it.
     /// The write watch or the last close would do so too, but too late for the writer's next put.
-    pub(crate) fn free_lost_room(&self) {
+    pub(crate) fn free_lost_room(&mut self) {
+        // A writer that repeats its failed write must not have a full btrfs synced each time.
+        if self.has_freed_room && os::stat(&*self.file).is_ok_and(|attr| attr.blocks == 0) {
+            return;
+        }
         let is_lost = self.is_doomed() && self.lost().kind() == Kind::NoSpace && self.state.fail_unclaimed();
         if !is_lost || !self.store.writes.cut_off(self.node, &self.state, false) {
             return;
         }
-        if let Err(e) = self.store.disk.free_blocks_of(&self.file) {
-            log::warn!("cannot free the room of a discarded value: {e}");
+        match self.store.disk.free_blocks_of(&self.file) {
+            Ok(()) => self.has_freed_room = true,
+            Err(e) => log::warn!("cannot free the room of a discarded value: {e}"),
         }
     }
 
@@ -377,6 +384,7 @@ impl Store {
             overwrites: None,
             inheritance: Inheritance::Never,
             written_out: false,
+            has_freed_room: false,
             opener: None,
             store: Arc::clone(self),
             state,
