@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use super::Verdict;
 use super::actions::{LONG_AGO, epoch_attributes, node};
-use super::disk::bytes_below;
+use super::disk::{bytes_below, is_count_right};
 use super::limits::MOST_KEYS;
 use super::model::{Answer, Entry, Model, PERIOD_SECONDS, TENANTS, Tree, Value};
 use super::skips::is_excused;
@@ -460,8 +461,8 @@ impl World<'_> {
         Ok(())
     }
 
-    fn bytes_on_disk(&self, name: &str) -> u64 {
-        bytes_below(&self.store().path().join("data/t").join(name))
+    fn records_of(&self, name: &str) -> PathBuf {
+        self.store().path().join("data/t").join(name)
     }
 
     /// Whether an error may have hidden a block of an open edit, which is counted only at the edit's end.
@@ -471,7 +472,9 @@ impl World<'_> {
 
     pub(super) fn doubted_bytes(&self) -> BTreeMap<&'static str, u64> {
         let doubted = self.accounts.iter().filter(|(name, _)| self.is_count_in_doubt(name));
-        doubted.map(|(name, account)| (*name, self.bytes_on_disk(name) + account.attached_bytes)).collect()
+        doubted
+            .map(|(name, account)| (*name, bytes_below(&self.records_of(name)) + account.attached_bytes))
+            .collect()
     }
 
     fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
@@ -487,11 +490,15 @@ impl World<'_> {
                 .filter(|(path, entry)| path.tenant == *name && **entry != Entry::Dir)
                 .count();
             require!(account.keys == keys as u64, "keys are miscounted: {name} has {keys}, {account:?}");
-            let on_disk = self.bytes_on_disk(name);
+            let on_disk = bytes_below(&self.records_of(name));
             let excuses = [(self.is_count_in_doubt(name), "an open edit after an error")];
             require!(
                 is_excused("a tenant's usage equals the disk", &excuses)
-                    || account.bytes - account.attached_bytes == on_disk,
+                    || is_count_right(
+                        &self.records_of(name),
+                        account.bytes - account.attached_bytes,
+                        on_disk
+                    ),
                 "usage differs from the disk: {name} has {on_disk}, {account:?}"
             );
             let is_new = matches!(outcome.op, Op::Remove { tenant, .. } if tenant.is_none_or(|t| t == *name));

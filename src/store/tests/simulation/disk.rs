@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
@@ -12,6 +11,7 @@ use std::rc::Rc;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawDir};
 use tempfile::TempDir;
 
+use super::skips::is_excused;
 use super::steps::Fault;
 use crate::os;
 
@@ -108,6 +108,19 @@ impl Disk {
         self.is_mounted
     }
 
+    /// Takes every second free block, so that each block of a new file is an extent of its own.
+    pub(super) fn fragment(&self) {
+        self.fill();
+        let filler = File::options().write(true).open(self.filler()).unwrap();
+        let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        let length = filler.metadata().unwrap().len();
+        for offset in (0..length).step_by(8192) {
+            os::fallocate(&filler, punch, offset, 4096).unwrap();
+        }
+        // A full ext4 keeps some blocks for itself, and those are still in one piece.
+        os::fallocate(&filler, 0, length, 16 << 20).unwrap();
+    }
+
     pub(super) fn is_mounted(&self) -> bool {
         self.is_mounted
     }
@@ -177,17 +190,34 @@ fn bytes_in(parent: BorrowedFd<'_>, name: impl rustix::path::Arg) -> u64 {
     bytes
 }
 
-/// The inode numbers of the files below a directory.
-pub(super) fn inodes_below(dir: &Path) -> Vec<u64> {
-    let mut inodes = Vec::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
+/// The files below a directory, if it exists.
+pub(super) fn files_below(dir: &Path) -> Vec<fs::DirEntry> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten() {
         let entry = entry.unwrap();
         match entry.file_type().unwrap().is_dir() {
-            true => inodes.extend(inodes_below(&entry.path())),
-            false => inodes.push(entry.ino()),
+            true => files.extend(files_below(&entry.path())),
+            false => files.push(entry),
         }
     }
-    inodes
+    files
+}
+
+/// Whether a count of the files below `dir` is right. It may lack a block for each file whose extents do not
+/// fit into an ext4 inode, because writeback adds that block after the store has counted the file.
+pub(super) fn is_count_right(dir: &Path, counted_bytes: u64, disk_bytes: u64) -> bool {
+    let Some(lacking_bytes) = disk_bytes.checked_sub(counted_bytes) else { return false };
+    let trees = || files_below(dir).iter().filter(|file| has_extent_tree(&file.path())).count() as u64;
+    let is_explained = lacking_bytes > 0 && lacking_bytes <= trees() * 4096;
+    is_excused("a count is exact", &[(is_explained, "a block of extents")]) || lacking_bytes == 0
+}
+
+fn has_extent_tree(file: &Path) -> bool {
+    let Ok(output) = Command::new("filefrag").arg(file).env("LC_ALL", "C").output() else { return false };
+    // The line ends with "5 extents found".
+    let line = String::from_utf8_lossy(&output.stdout);
+    let extents = line.split_whitespace().nth_back(2).and_then(|number| number.parse::<u64>().ok());
+    extents.is_some_and(|extents| extents > 4)
 }
 
 /// What the injected errors have done in one step.

@@ -4,10 +4,12 @@
 //! Before each step, the disk's free space or `--min-free` is adjusted, so that the store has the same room for values
 //! however much space its shards and ledger take.
 
+use std::os::unix::fs::DirEntryExt;
+
 use super::Verdict;
 use super::actions::node;
 use super::checks::{Outcome, require};
-use super::disk::inodes_below;
+use super::disk::files_below;
 use super::model::{Entry, Model};
 use super::open_files::HeldFile;
 use super::skips::is_excused;
@@ -144,8 +146,9 @@ impl World<'_> {
 
     /// Whether deleted and removed files exceed a quota, which has the tenant's new values refused.
     fn hoards(&self, name: &str) -> bool {
-        let in_trash = inodes_below(&self.disk.store().join("data/.trash"));
-        let has_no_key = |file: &&HeldFile| file.is_deleted || in_trash.contains(&file.inode);
+        let in_trash = files_below(&self.disk.store().join("data/.trash"));
+        let has_no_key =
+            |file: &&HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
         let deleted: u64 = self.held_files().iter().filter(has_no_key).map(|it| it.bytes).sum();
         deleted > self.model.limits_of(name).quota_bytes.unwrap_or(STORE_QUOTA_BYTES)
     }

@@ -1,9 +1,9 @@
 //! Shortened histories with which the simulation has found bugs.
 
-use super::disk::Disk;
+use super::disk::{Disk, bytes_below, is_count_right};
 use super::limits::Binding;
 use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
-use super::world::Setup;
+use super::world::{Setup, World};
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::scope::Mode;
@@ -16,6 +16,7 @@ const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
 const WITH_CHECKSUMS: u64 = 1_798_634_055_350;
 const WITH_FIFO: u64 = 1_798_623_319_377;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
+const WITHOUT_SYNCS: u64 = 1_798_764_572_329;
 const CRASH: Op = Op::Restart { is_clean: false, runs_fsck: false };
 
 /// Runs operations under the settings of a seed, with all checks of the simulation.
@@ -426,4 +427,24 @@ fn a_put_takes_the_room_of_empty_directories_if_a_neighbours_last_key_reaches_in
     ops.extend((0..56).map(directory));
     ops.push(put(&key("b", 1), 50_000));
     passes_with("ext4", Setup::pressing(WITH_FIFO, Binding::Quota), ops);
+}
+
+#[test]
+fn on_a_fragmented_disk_a_count_lacks_only_the_block_that_writeback_adds() {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let disk = Disk::of("ext4");
+    if !disk.is_mounted() {
+        return;
+    }
+    let mut world = World::new(&disk, Setup::of(WITHOUT_SYNCS));
+    disk.fragment();
+    let key = Path::top("a").join("key");
+    for op in [put(&key, 20_000), Op::Restart { is_clean: true, runs_fsck: false }, Op::Rest] {
+        world.step(&op.into()).unwrap();
+    }
+    let records = disk.store().join("data/t");
+    let on_disk = bytes_below(&records);
+    assert!(!is_count_right(&records, on_disk - 8192, on_disk));
+    assert_eq!(world.store().check_against_disk().unwrap(), [""; 0]);
+    assert_eq!(world.store().usage(None).0, on_disk);
 }
