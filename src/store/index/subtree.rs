@@ -45,8 +45,9 @@ impl Checked {
 }
 
 impl Index {
-    /// The bytes of the directories below `top` that no eviction lets the store reclaim now: those in use, and
-    /// those above a value that is pinned or `spared`. A tree that is too large to walk under the lock gives 0.
+    /// The bytes of the directories below `top` that no eviction lets the store reclaim now: those in use, those
+    /// above a value that is pinned or `spared`, and those above a directory whose record takes no block, which is
+    /// not reclaimed for room. A tree that is too large to walk under the lock gives 0.
     pub(in crate::store) fn kept_directory_bytes(&self, top: NodeId, spared: &HashSet<NodeId>) -> u64 {
         let now = Instant::now();
         let mut kept = HashSet::new();
@@ -60,7 +61,8 @@ impl Index {
             {
                 kept.insert(id);
             }
-            if node.pinned || spared.contains(&id) || kept.contains(&id) {
+            let frees_nothing = node.blocks == 0 && node.dir.as_ref().is_some_and(|dir| dir.recorded);
+            if frees_nothing || node.pinned || spared.contains(&id) || kept.contains(&id) {
                 kept.insert(self.parent_of(node));
             }
         }

@@ -448,3 +448,18 @@ fn on_a_fragmented_disk_a_count_lacks_only_the_block_that_writeback_adds() {
     assert_eq!(world.store().check_against_disk().unwrap(), [""; 0]);
     assert_eq!(world.store().usage(None).0, on_disk);
 }
+
+#[test]
+fn a_put_evicts_nothing_for_the_block_of_a_directory_above_one_without_a_block() {
+    let [long, short, old, new] = [&"d".repeat(150), "d", "old", "new"].map(|name| Path::top("a").join(name));
+    // The record keeps the block that its long name has taken.
+    let ops = [
+        Op::SetLimits("a", TenantLimits { quota_bytes: Some(20 << 10), ..TenantLimits::default() }),
+        Op::MakeDir(long.clone()),
+        Op::Rename { from: long, to: short.clone(), how: RenameHow::Replace },
+        Op::MakeDir(short.join("e")),
+        put(&old, 100),
+        put(&new, 20_000),
+    ];
+    passes("ext4", WITHOUT_SYNCS, ops);
+}
