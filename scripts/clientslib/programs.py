@@ -138,8 +138,11 @@ if sys.argv[4] == "killed":
 
     def journal(self, mode: str) -> str:
         path = os.path.join(self.m, f"{mode}.db")
-        with sqlite3.connect(path) as connection:
-            connection.execute("create table t(k, v)")
+        connection = sqlite3.connect(path)
+        # SQLite does not wait for the lock that a switch to the write-ahead log needs, so the writers must not race for it.
+        connection.execute(f"pragma journal_mode={mode}")
+        connection.execute("create table t(k, v)")
+        connection.close()
         writers = [subprocess.Popen([sys.executable, "-c", self.WRITER, path, mode, str(n * 1000), end], cwd="/")
                    for n, end in enumerate(("killed", "done", "done"))]
         ends = [writer.wait(300) for writer in writers]
