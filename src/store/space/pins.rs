@@ -17,7 +17,7 @@
 //!   renamed over a retained key does not inherit the retention.
 //! - After a power loss the newest retentions may be missing, just as the newest values may be missing.
 //!
-//! Each retention takes about 40 bytes of the daemon's memory, and keys without a retention take no extra
+//! Each retention takes about 75 bytes of the daemon's memory, and keys without a retention take no extra
 //! memory. On ext4, storing the deadline can take one more block of the disk. It takes no extra block if the
 //! key already has a block for its attributes, or if the filesystem was made with `mkfs.ext4 -I 512`.
 //!
