@@ -1,8 +1,10 @@
 //! The register of the values that are being written. `writing` fills it, and `space` reads it.
 
+mod growth_history;
 mod staged_state;
 mod table;
 
+pub(super) use growth_history::Measurement;
 pub(super) use staged_state::Claim;
 pub(crate) use staged_state::StagedState;
 pub(super) use table::{CutOff, Write, Writes};

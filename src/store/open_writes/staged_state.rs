@@ -8,6 +8,7 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use super::growth_history::{GrowthHistory, LastGrowth, Measurement};
 use crate::error::{Error, Kind, Result};
 use crate::os;
 use crate::store::disk::allocation::Allocation;
@@ -26,9 +27,7 @@ const KEPT: u8 = 16;
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     marks: AtomicU8,
-    /// The space that this value took the last time that the write watch found all values being written to fit the
-    /// quota. When they no longer fit, the value that has grown most beyond this size is truncated first.
-    accepted_bytes: AtomicU64,
+    history: Mutex<GrowthHistory>,
     /// The moment from which passthrough writes to the value were allowed.
     unseen_since: OnceLock<AmpleAt>,
     /// The kind of the first error that lost data.
@@ -184,15 +183,14 @@ impl StagedState {
             && self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
     }
 
-    /// Records that `bytes` of the value fit the quota. When room runs out, values that grew past their
-    /// accepted size are truncated first.
-    pub(in crate::store) fn accept(&self, bytes: u64) {
-        self.accepted_bytes.store(bytes, Ordering::Relaxed);
+    /// Records a sample of the write watch.
+    pub(in crate::store) fn note_sample(&self, found: Measurement) {
+        let has_failed = self.is_doomed();
+        self.history.lock().note(found, has_failed);
     }
 
-    /// How much of `bytes` exceeds the size that was last accepted as fitting the quota.
-    pub(in crate::store) fn beyond_accepted(&self, bytes: u64) -> u64 {
-        bytes.saturating_sub(self.accepted_bytes.load(Ordering::Relaxed))
+    pub(in crate::store) fn last_growth(&self) -> LastGrowth {
+        self.history.lock().last
     }
 
     /// Returns whether the value's file is being truncated at this moment.

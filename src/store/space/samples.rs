@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::Capacity;
 use crate::os;
 use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::open_writes::StagedState;
-use crate::store::open_writes::Write;
+use crate::store::open_writes::{Measurement, StagedState, Write};
 
 /// A value that is staged, or edited in place.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,6 +39,18 @@ pub(in crate::store) struct WriteSample {
     pub(in crate::store) file: Arc<File>,
     pub(in crate::store) state: Arc<StagedState>,
     pub(in crate::store) node: NodeId,
+}
+
+impl WriteSample {
+    /// Adds this sample to its value's history. All samples of a round have the same time `at`.
+    pub(in crate::store) fn record(&self, at: Instant) {
+        self.state.note_sample(Measurement {
+            at,
+            size_bytes: self.size_bytes,
+            allocated_bytes: self.growth.bytes,
+            uncounted_bytes: self.bytes,
+        });
+    }
 }
 
 /// Sums the bytes of samples by tenant.

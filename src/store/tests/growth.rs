@@ -52,6 +52,48 @@ fn allocations_are_judged_by_all_that_is_written() {
     bench.sound();
 }
 
+/// At writeback, ext4 can add a block for a file's extents. A block beyond the end stands for it here.
+#[test]
+fn a_block_that_the_filesystem_adds_does_not_cost_the_earlier_value() {
+    let bench = of_size(1024);
+    let earlier = sampled(&bench, b"earlier", 600);
+    let later = sampled(&bench, b"later", 400);
+    os::fallocate(earlier.file(), libc::FALLOC_FL_KEEP_SIZE, 600 * KIB, 32 * KIB).unwrap();
+    bench.sample_writes();
+    assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
+}
+
+/// During writeback, ext4 can report too few blocks. A hole that is filled again stands for that here.
+#[test]
+fn blocks_that_a_sample_has_missed_do_not_cost_the_earlier_value() {
+    let bench = of_size(1024);
+    let earlier = sampled(&bench, b"earlier", 600);
+    let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    os::fallocate(earlier.file(), punch, 0, 600 * KIB).unwrap();
+    let later = sampled(&bench, b"later", 500);
+    os::fallocate(earlier.file(), 0, 0, 600 * KIB).unwrap();
+    bench.sample_writes();
+    assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
+}
+
+#[test]
+fn a_value_that_is_truncated_and_written_again_is_the_later_one() {
+    let bench = of_size(1024);
+    let rewritten = sampled(&bench, b"rewritten", 600);
+    os::truncate(rewritten.file(), 0).unwrap();
+    let other = sampled(&bench, b"other", 500);
+    os::fallocate(rewritten.file(), 0, 0, 600 * KIB).unwrap();
+    bench.sample_writes();
+    assert_eq!((rewritten.is_doomed(), other.is_doomed()), (true, false));
+}
+
+/// A staged value that the write watch has seen.
+fn sampled(bench: &Bench, name: &[u8], kib: usize) -> Staged {
+    let staged = stage(bench, default_dir(bench), name, &vec![1; kib << 10]).unwrap();
+    bench.sample_writes();
+    staged
+}
+
 /// Blocks taken by extended attributes count as usage.
 #[test]
 fn attributes_are_counted() {
