@@ -1,5 +1,7 @@
 //! Several programs with one file: what one of them does, or its death, takes nothing from the others.
 
+#[cfg(feature = "failpoints")]
+mod attributes;
 pub(crate) mod differential;
 mod empty;
 mod exclusive;

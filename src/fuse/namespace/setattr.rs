@@ -27,7 +27,7 @@ use fuser::{Errno, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
 use super::access::{read_acl, write_acl};
 use super::set_id;
 use super::subject::{KEPT_ACCESS, Subject};
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, TimedAttr};
@@ -82,8 +82,7 @@ impl Fs {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             fs.end_retry(who);
             let attr = fs.keeping_length(id, attr, size.is_some());
-            // If the inode was overwritten, a lookup of its key may be under way with the attributes from before the change.
-            let (key, later) = (fs.store.overwritten_by(id), Arc::clone(fs));
+            let (key, later) = (fs.key_with_outdated_entry(id, &set), Arc::clone(fs));
             fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.last_name(key)), move || {
                 key.inspect(|key| later.cache.forget_attributes(*key));
                 reply.attr(&ttl, &attr);
@@ -100,6 +99,17 @@ impl Fs {
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.unpublished(who, id).is_some()));
         let is_slow = cuts || self.store.is_attached(id) || self.store.is_cold(id);
         self.schedule_on_node(who, id, Plan::change(is_slow), reply, run, answer);
+    }
+
+    /// The key of a changed inode, if the kernel's entry for it may lead to another inode that lacks the change. That is so if the inode
+    /// was overwritten. It is also so for the permissions of a new value, until its close has invalidated the old value's entry.
+    fn key_with_outdated_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
+        self.store.overwritten_by(id).or_else(|| {
+            let writing = self.opens.node(id)?.writing.clone()?;
+            let has_replaced = writing.integrity.is_published() && !writing.is_created();
+            let sets_permissions = set.mode.or(set.uid).or(set.gid).is_some();
+            (sets_permissions && has_replaced && self.store.is_named(id)).then_some(id)
+        })
     }
 
     /// Sets the length of a file, which takes its set-id bits unless root does it.
@@ -152,6 +162,10 @@ impl Fs {
             return Ok(());
         }
         let subject = self.subject_to_change(who, id)?;
+        let staged = match &subject {
+            Subject::Staged(writing) if !writing.integrity.is_published() => Some(Arc::clone(writing)),
+            _ => None,
+        };
         self.note_closing_directory(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
             // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
@@ -174,7 +188,17 @@ impl Fs {
             let acl = read_acl(&file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode));
             write_acl(&file, KEPT_ACCESS, acl.as_ref())?;
         }
-        if only_times { Ok(()) } else { self.share_permissions(who, id) }
+        if only_times {
+            return Ok(());
+        }
+        stall!("setattr.share");
+        self.share_permissions(who, id)?;
+        // A value that was published meanwhile may have inherited the old permissions.
+        if staged.is_some_and(|writing| writing.integrity.is_published()) {
+            Err(Error::raced())
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -50,10 +50,14 @@ impl Fs {
 
     /// The staged value that the caller means by an inode.
     pub(super) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
-        let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(|w| w.is_opener(who));
+        // A close notes its publication late. By then the value has its key, and may be overwritten already.
+        let is_linked = |w: &PendingWrite| w.integrity.is_published() && !self.store.is_pending(w.node);
+        let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
+        let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(is_own);
+        let by_inode = || self.opens.node(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
         // The caller's overwrite may be of an earlier value of the key.
-        let by_name = || self.written_for(id).into_iter().rfind(|w| !w.is_created() && w.is_opener(who));
-        own.or_else(|| self.opens.node(id)?.staged_write().cloned()).or_else(by_name)
+        let by_name = || self.written_for(id).into_iter().rfind(|w| !w.is_created() && is_own(w));
+        own.or_else(by_inode).or_else(by_name)
     }
 
     pub(super) fn subject(&self, who: Caller, id: NodeId) -> Subject {
@@ -156,11 +160,21 @@ impl Fs {
             attributes::apply(&*other.file, &set)?;
             has_acls.then(|| self.copy_attribute(&other.file, KEPT_ACCESS, acl.as_deref())).transpose()?;
         }
-        let Some(key) = own.map(|own| own.place()).and_then(|at| self.store.child(at.dir, &at.name)) else {
-            return Ok(());
-        };
-        let shared = self.store.set_attr(key, &set).and_then(|()| {
-            match (if has_acls { self.store.attribute_file(key)? } else { None }, &acl) {
+        let Some(at) = own.map(|own| own.place()) else { return Ok(()) };
+        // A value that replaces the key meanwhile may have inherited the old permissions.
+        let mut changed = None;
+        while let Some(key) = self.store.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
+            self.set_permissions(key, &set, acl.as_deref())?;
+            self.store.wait_for_publication(key);
+            changed = Some(key);
+        }
+        Ok(())
+    }
+
+    /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
+    fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
+        let shared = self.store.set_attr(key, set).and_then(|()| {
+            match (if self.store.has_acls() { self.store.attribute_file(key)? } else { None }, acl) {
                 (Some(file), Some(acl)) => {
                     self.store.set_attribute(key, &file, (KEPT_ACCESS, acl), XattrMode::Set)
                 }
@@ -171,7 +185,6 @@ impl Fs {
             }
         });
         self.cache.forget_attributes(key);
-        // The key was evicted or replaced meanwhile.
         shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

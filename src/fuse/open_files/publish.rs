@@ -39,6 +39,7 @@ impl Fs {
         let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
         let (at, published) = (writing.place(), self.store.publish(&mut staged, still_open));
         if published.is_ok() {
+            stall!("close.published");
             writing.step(Event::Committed);
         }
         drop(staged);

@@ -1,0 +1,101 @@
+//! A change of a key's attributes holds at whichever step of an overwrite's publication it arrives.
+
+use crate::barrier::{Barrier, Held, wait_until_stuck};
+use crate::harness::{Builder, Mount, each_with};
+use crate::peer::Peer;
+
+const MODE: &str = "stat.S_IMODE(os.stat(M + '/k').st_mode)";
+
+/// Runs `test` on a mount with the key `k`. Its closes run on the pool, so a held one blocks no event loop.
+fn with_key(test: impl Fn(&Mount)) {
+    each_with(
+        |builder: Builder| builder.barriers().arg("--durability=fsync"),
+        |m| {
+            m.peer().run("write(M + '/k', b'old' * 1000); os.chmod(M + '/k', 0o644)");
+            test(m);
+        },
+    );
+}
+
+/// A process that has written a new value of the key to `fd`.
+fn overwriter(m: &Mount) -> Peer {
+    let mut peer = m.peer();
+    peer.run("fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'new' * 1000)");
+    peer
+}
+
+/// Publishes a writer's value from its thread `close`, as far as `step`. `fd` stays open.
+fn publish_until(m: &Mount, writer: &mut Peer, step: &'static str) -> Held {
+    let barrier = Barrier::at(m, step);
+    writer.run("close = threading.Thread(target=os.close, args=[os.dup(fd)]); close.start()");
+    barrier.hold_first()
+}
+
+/// Runs a peer's step as far as it gets beside a held thread, and then lets both finish.
+#[track_caller]
+fn run_beside(m: &Mount, held: Held, peer: &mut Peer, step: &str) {
+    peer.begin(step);
+    wait_until_stuck(m, peer);
+    drop(held);
+    let answer = peer.finish();
+    assert!(answer.get("ok").is_some(), "{step}: {answer}");
+}
+
+#[test]
+fn a_writers_mode_reaches_a_value_that_is_about_to_inherit_the_old_one() {
+    with_key(|m| {
+        let (mut a, mut b) = (overwriter(m), overwriter(m));
+        let held = publish_until(m, &mut b, "publish.inherit");
+        run_beside(m, held, &mut a, "os.fchmod(fd, 0o600)");
+        b.run("close.join()");
+        assert_eq!(m.peer().int(MODE), 0o600);
+        a.run("os.close(fd)");
+        assert_eq!(m.peer().int(MODE), 0o600);
+    });
+}
+
+#[test]
+fn a_writers_mode_outlasts_the_publication_of_its_own_value() {
+    with_key(|m| {
+        let mut writer = overwriter(m);
+        let publication = publish_until(m, &mut writer, "publish.inherit");
+        let (sharing, published) = (Barrier::at(m, "setattr.share"), Barrier::at(m, "close.published"));
+        writer.begin("os.fchmod(fd, 0o600); close.join()");
+        let change = sharing.hold_first();
+        drop(publication);
+        drop(published.hold_first());
+        drop(change);
+        assert!(writer.finish().get("ok").is_some());
+        assert_eq!(m.peer().int(MODE), 0o600);
+    });
+}
+
+#[test]
+fn a_value_that_is_overwritten_before_its_close_ends_passes_changes_on() {
+    with_key(|m| {
+        let (mut a, mut b) = (overwriter(m), overwriter(m));
+        let held = publish_until(m, &mut a, "close.published");
+        b.run("os.close(fd)");
+        run_beside(m, held, &mut a, "os.setxattr(fd, 'user.note', b'kept')");
+        a.run("close.join()");
+        assert_eq!(m.peer().text("os.getxattr(M + '/k', 'user.note')"), "kept");
+    });
+}
+
+/// The change waits for the invalidation for a second at most, which a busy machine may let pass.
+#[test]
+fn a_path_shows_the_mode_of_a_new_value_whose_close_has_not_ended() {
+    with_key(|m| {
+        let mut writer = overwriter(m);
+        assert_eq!(m.peer().int(MODE), 0o644, "the kernel now caches the old inode");
+        let held = publish_until(m, &mut writer, "invalidate.entry");
+        let step = format!(
+            "begin = time.monotonic()
+os.fchmod(fd, 0o600)
+has_timed_out = time.monotonic() - begin >= 1
+assert {MODE} == 0o600 or has_timed_out"
+        );
+        run_beside(m, held, &mut writer, &step);
+        writer.run("close.join()");
+    });
+}
