@@ -115,7 +115,10 @@ def test_a_bad_class_is_named_in_the_claims_events():
         apply({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass"} | fields, claim(name, "9000Gi", name, "ReadWriteMany"))
     for _, words in classes.values():
         eventually(lambda words=words: any(words in event["message"] for event in get("events")["items"]))
-    assert not get("pv")["items"] and not any(tenants(node) for node in NODES)
+    assert not get("pv")["items"]
+    # Each retry of CreateVolume makes a tenant without a quota, and removes it when the daemon refuses the ttl.
+    assert not [name for node in NODES for name, tenant in tenants(node).items() if tenant["quota_bytes"]]
+    eventually(lambda: not any(tenants(node) for node in NODES))
     kubectl("delete", "storageclass", *classes)
 
 
