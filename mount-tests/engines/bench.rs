@@ -43,6 +43,9 @@ fn every_byte_that_is_reported_went_to_the_drive_and_came_from_it() {
         let report: Value = serde_json::from_str(&read("report")).unwrap();
         let rows = report["rows"].as_array().unwrap();
         assert_eq!((rows.len(), report["quota_tokens"].as_u64()), (12, Some(160)), "{report}");
+        let notes = report["notes"].to_string();
+        let warns = notes.contains("the daemon is a debug build") && notes.contains("cargo build --release");
+        assert_eq!(warns, cfg!(debug_assertions), "{notes}");
         let parallel = report["parallel_rows"].as_array().unwrap();
         assert!(rows.iter().all(|row| row["operation"] == "put" || row["threads"] == 1), "{report}");
         assert_eq!((parallel.len(), parallel[0]["threads"].as_u64()), (6, Some(16)), "{report}");

@@ -5,6 +5,8 @@ use crate::harness::is_linux_at_least;
 
 /// `finds CHECK PATTERN [ARGUMENT...]` expects that problem, with a cure. `warns` expects a warning.
 const DOCTOR: &str = r#"
+# On a host, process 1 has the same root directory as the doctor. The tests may run where it has another.
+cat /proc/self/mountinfo > mounts-of-init; mount --bind mounts-of-init /proc/1/mountinfo
 start() { $F mount $S $R --preset engines --require-drive $W/disk "$@"; }
 healthy() { fails 0 '^0 problems' $F doctor $R "$@"; }
 finds() { fails 1 "^problem +$1 .*$2" $F doctor ${AT:-$R} "${@:3}"; grep -A1 "^problem *$1" said | grep 'cure: .'; }
@@ -26,7 +28,26 @@ fn a_good_mount_has_no_finding_and_is_not_changed() {
            python3 -c 'import json; report = json.load(open("said")); checks = report["checks"]
 assert report["ok"] and report["status"]["keys"] == 1
 assert {c["check"] for c in checks} >= {"kernel", "drive", "options", "access", "memory", "holders"}
-assert {c["check"] for c in checks if c["level"] != "ok"} <= (set() if report["status"]["passthrough"] else {"kernel"})'"#,
+assert {c["check"] for c in checks if c["level"] != "ok"} - {"build"} <= (set() if report["status"]["passthrough"] else {"kernel"})'"#,
+    );
+}
+
+#[test]
+fn a_debug_build_is_found() {
+    doctor(if cfg!(debug_assertions) {
+        "fails 1 '^warning +build +this command is a debug build' $F doctor $R
+         start; warns build 'the daemon is a debug build'; grep -q 'cure: .*cargo build --release' said"
+    } else {
+        "start; healthy; no_match 'debug build' said"
+    });
+}
+
+/// Every volume of a container is a mount, so the option would guard nothing there.
+#[test]
+fn a_container_is_not_told_to_require_its_drive() {
+    doctor(
+        "$F mount $S $R --preset engines; warns drive 'without this drive'
+         echo '1 0 0:1 /elsewhere / rw - ext4 /dev/root rw' > mounts-of-init; healthy; grep -q '^ok *drive' said",
     );
 }
 

@@ -97,6 +97,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         served: Some(store.served(&of_store, &counts, tenant.is_some())),
         name: "fencefs".to_owned(),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        debug_build: cfg!(debug_assertions),
         storage_id: Some(of_store.storage_id),
         state: Some(of_store.state.to_owned()),
         last_error: of_store.last_error,

@@ -79,6 +79,8 @@ pub(crate) struct Status {
     pub(crate) name: String,
     /// The daemon's version.
     pub(crate) version: Option<String>,
+    /// Whether the daemon is a debug build, which is too slow for measurements.
+    pub(crate) debug_build: bool,
     /// The UUID that identifies the store. It changes if the store takes a new ID.
     pub(crate) storage_id: Option<String>,
     /// It is normally `"ready"`. It is `"removing"` while a removal blocks writes, `"failed"` if the last

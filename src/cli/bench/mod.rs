@@ -14,6 +14,7 @@ use self::report::Report;
 use self::rounds::{Rounds, VALUE_BYTES};
 use self::scratch::Scratch;
 use self::target::Target;
+use super::shared::debug_build;
 use super::shared::progress::Progress;
 use super::{Stop, complain, print};
 use crate::config::{self, format_size};
@@ -91,6 +92,9 @@ fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()
     }
     let (status, scratch) = (target.status()?, Scratch::make(target)?);
     let (mut rows, mut notes, has_direct_io) = (Vec::new(), BTreeSet::new(), scratch.has_direct_io());
+    if let Some(warning) = debug_build::warning(Some(&status)) {
+        notes.insert(format!("Do not rely on these figures: {warning} ({}).", debug_build::CURE));
+    }
     if !has_direct_io {
         notes.insert(
             "The store's filesystem refuses O_DIRECT, so vLLM's calls were made without it.".to_owned(),

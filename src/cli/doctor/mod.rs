@@ -22,6 +22,7 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::shared::debug_build;
 use super::shared::patience::{Task, ask};
 use super::{Stop, cannot, print};
 use crate::control::status::Status;
@@ -62,6 +63,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), Stop> {
     let status = match mount {
         Some(mount) => examine(&mut report, &mounts, mount, &place, args.user.as_ref()),
         None => {
+            report.add("build", build(None));
             report.add("mount", [not_mounted(&mounts, &place)]);
             report.add("kernel", [can_mount()]);
             None
@@ -84,6 +86,7 @@ fn examine(
     user: Option<&User>,
 ) -> Option<Value> {
     let (status, object) = read_status(mount).map_err(|finding| report.add("mount", [finding])).ok().unzip();
+    report.add("build", build(status.as_ref()));
     let live = status.as_ref().map(|status| Live { mount, place, status });
     if let Some(live) = &live {
         let (at, store) = (mount.mountpoint.display(), mount.source.display());
@@ -137,6 +140,10 @@ fn version() -> Finding {
         kernel::release_name(),
         std::env::consts::ARCH
     ))
+}
+
+fn build(daemon: Option<&Status>) -> Option<Finding> {
+    debug_build::warning(daemon).map(|message| warning(message, debug_build::CURE))
 }
 
 fn not_mounted(mounts: &[MountEntry], place: &Path) -> Finding {

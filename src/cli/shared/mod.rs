@@ -6,6 +6,7 @@ pub(super) mod containers;
 pub(super) mod control_client;
 pub(super) mod coordinator;
 pub(super) mod daemon_progress;
+pub(super) mod debug_build;
 pub(super) mod holders;
 pub(super) mod mountpoint;
 pub(super) mod outlet;
