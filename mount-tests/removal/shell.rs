@@ -164,7 +164,7 @@ fn the_recipe_for_c_succeeds_only_for_a_complete_removal() {
         "with open(R + '/.fencefs/control', 'rb', 0) as control: fcntl.ioctl(control, 0xc120fc02, query)",
     );
 
-    m.shell("mount -i -o remount,rw $R").ok();
+    m.shell("mount -i -o remount,rw --options-mode ignore $R").ok();
     m.shell(&clear).ok();
     m.shell(&recipe(&m, "sh")).ok();
 }

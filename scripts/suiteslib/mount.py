@@ -138,7 +138,7 @@ class Mount:
     def held(self):
         """Memory and descriptors of the daemon, with nothing remembered by the kernel."""
         # What the kernel remembers the daemon must: a remount has it forget.
-        subprocess.run(["mount", "-i", "-o", "remount", self.mnt], check=False, capture_output=True, timeout=60)
+        subprocess.run(["mount", "-i", "-o", "remount", "--options-mode", "ignore", self.mnt], check=False, capture_output=True, timeout=60)
         time.sleep(1)
         pid = self.daemon()
         if not pid:
