@@ -4,8 +4,9 @@ Writes every test's time to times.txt beside the reports, and exits with 1 if a 
 With --strict, so does a skip that allowed-skips.txt does not list.
 """
 
+from __future__ import annotations
+
 import argparse
-import json
 import re
 import sys
 from collections import Counter
@@ -16,8 +17,6 @@ from xml.etree import ElementTree
 
 DIFFERENCES = Path(__file__).with_name("compat-differences.txt")
 KINDS_OF_DIFFERENCE = ("corrected", "reworded", "added")
-# Why nextest's list has a test that it does not run.
-LEFT_OUT = {"expression": "slow, so not in --quick (.config/slow-tests.txt)", "ignored": "marked #[ignore]: a script of its own runs it"}
 ALLOWED_SKIPS = Path(__file__).with_name("allowed-skips.txt")
 MISSING_PRIVILEGE = re.compile(r"needs (root|CAP_\w+|/dev/fuse|loop devices|a writable /proc/sys)")
 # A test names only the first thing that it lacks, so the advice covers all of them.
@@ -59,12 +58,10 @@ def read_report(path: Path) -> Iterator[Test]:
         yield Test(path.stem, name, float(case.get("time", 0)), failure, set() if failure else set(skips))
 
 
-def left_out(listing: Path, ran: set[str]) -> Iterator[str]:
-    """The reason for each test of nextest's list that did not run."""
-    for suite in json.loads(listing.read_text() or "{}").get("rust-suites", {}).values():
-        for name, case in suite["testcases"].items():
-            if name not in ran and (reason := case["filter-match"].get("reason")):
-                yield LEFT_OUT.get(reason, reason)
+def left_out(results: Path, ran: set[str]) -> Counter[str]:
+    """Counts the tests that rust_tests.py left out and that no other step ran, by their reasons."""
+    entries = [line.split("\t") for listing in results.glob("*.left-out") for line in lines_of(listing)]
+    return Counter(reason for name, reason in entries if name not in ran)
 
 
 def expected_differences(commit: str) -> dict[str, str]:
@@ -116,6 +113,7 @@ def main() -> int:
     parser.add_argument("--failed-in", metavar="REPORT", help="only list the tests of this report that failed unexpectedly")
     parser.add_argument("--ended", type=int, default=0, metavar="STATUS", help="the status with which the run ended")
     parser.add_argument("--strict", action="store_true", help=f"fail for a skip that {ALLOWED_SKIPS.name} does not list")
+    parser.add_argument("--other-stages", nargs="*", metavar="STAGE", help="the stages of the gate that did not run")
     args = parser.parse_args()
     expected = expected_differences(args.compat) if args.compat else {}
     if args.failed_in:
@@ -142,8 +140,6 @@ def main() -> int:
         print("\nThe slowest tests, in seconds:", *times[:10], sep="\n  ")
 
     not_run = lines_of(args.results / "skipped-steps")
-    for listing in args.results.glob("*.json"):
-        not_run += left_out(listing, {test.name for test in tests})
     skips = Counter(not_run + [reason for test in tests for reason in test.skips])
     if skips:
         print("\nSkipped, wholly or in part:", *(f"{count:4} {why}" for why, count in skips.most_common()), sep="\n")
@@ -151,6 +147,12 @@ def main() -> int:
         print(PRIVILEGE_ADVICE)
     if args.strict:
         failures += forbidden_skips(skips, tests)
+
+    unselected = left_out(args.results, {test.name for test in tests})
+    if unselected:
+        print("\nRust tests that were left out:", *(f"{count:4} {why}" for why, count in unselected.most_common()), sep="\n")
+    if args.other_stages:
+        print(f"\nStages that were left out: {', '.join(args.other_stages)}\nTo run everything: scripts/test --all")
 
     passed = 0
     print()

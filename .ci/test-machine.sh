@@ -1,31 +1,38 @@
 # shellcheck shell=bash
 # Prepares a machine for scripts/test: the packages that its stages need, FUSE, and the filesystem that the tests' files are on.
+# shellcheck source=.ci/tool-versions.sh
+. .ci/tool-versions.sh
 
 # need PROGRAM PACKAGE
 need() {
     PATH=$PATH:/usr/sbin command -v "$1" >/dev/null 2>&1 || echo "$2"
 }
 
-# missing_packages STAGE...: prints the Debian packages that these stages lack.
+# Prints the Debian packages that a build lacks.
+missing_compiler() {
+    need cc gcc
+    [ -e /usr/include/stdio.h ] || echo libc6-dev
+}
+
+# missing_packages STAGE...: prints the Debian packages that these stages lack. The short run is the stage `short` here.
 missing_packages() {
     local stage
     for stage; do
-        need cc gcc
-        [ -e /usr/include/stdio.h ] || echo libc6-dev
+        missing_compiler
         python3 -c "import json, sqlite3" 2>/dev/null || echo python3
-        [[ $stage == @(lib|mount|soak) ]] || python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
+        [[ $stage == @(short|lib|mount|soak) ]] || python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
         if [ "$stage" = lint ]; then
             need shellcheck shellcheck
             continue
         fi
         need setfattr attr
-        need fusermount3 fuse3
         need chattr e2fsprogs
+        [ "$stage" != short ] || continue
+        need fusermount3 fuse3
         need pgrep procps
         need mkfs.btrfs btrfs-progs
         need mkfs.xfs xfsprogs
         need tar tar
-        [[ $stage != @(lib|mount|client) ]] || need etcd etcd-server
         [[ $stage != @(mount|client) ]] || need fincore util-linux-extra
         case $stage in
         mount)
@@ -42,6 +49,13 @@ missing_packages() {
     done | sort -u
 }
 
+# Runs apt-get update, as root and only once.
+update_package_lists() {
+    [ "$(id -u)" = 0 ] && [ -z "${has_package_lists:-}" ] || return 0
+    has_package_lists=yes
+    timeout 300 apt-get update -qq || echo "apt-get update failed; trying with the lists that are there"
+}
+
 # install_packages PACKAGE...: as root with apt-get. Tests whose program is still missing are skipped.
 install_packages() {
     [ $# -gt 0 ] || return 0
@@ -50,12 +64,11 @@ install_packages() {
         return
     fi
     echo "about to install with apt-get: $*"
-    [[ $* != *etcd-server* ]] || echo "etcd-server starts a service that the tests do not use: systemctl disable --now etcd"
     if [ -t 0 ] && [ -t 1 ]; then
         echo "in 10 seconds (press Ctrl-C to cancel)"
         sleep 10
     fi
-    timeout 300 apt-get update -qq || echo "apt-get update failed; trying with the lists that are there"
+    update_package_lists
     DEBIAN_FRONTEND=noninteractive timeout 600 apt-get install -y -qq --no-install-recommends "$@" >/dev/null ||
         echo "could not install all of: $*"
 }
@@ -64,21 +77,22 @@ install_packages() {
 find_linter() {
     PATH=$PATH:$2/bin
     command -v "$1" >/dev/null 2>&1 && return
-    command -v micromamba >/dev/null 2>&1 && timeout 300 micromamba create -qy -p "$2" -c conda-forge "$1" >/dev/null
+    command -v micromamba >/dev/null 2>&1 && timeout 300 micromamba create -qy -p "$2" -c conda-forge "$1=${CONDA_VERSIONS[$1]}" >/dev/null
 }
 
-# find_promtool DIRECTORY: puts promtool in PATH, or fails. If it is missing, its package is unpacked in DIRECTORY.
-# Debian 12 has it in the package prometheus, whose installation would start a server.
-find_promtool() {
-    PATH=$PATH:$1/usr/bin
-    command -v promtool >/dev/null 2>&1 && return
+# find_unpacked PROGRAM DIRECTORY PACKAGE...: puts the program in PATH, or fails. If it is missing, the first of these packages
+# that the distribution has is unpacked in DIRECTORY. Unlike an installation, that starts no server and needs no root.
+find_unpacked() {
+    PATH=$PATH:$2/usr/bin
+    command -v "$1" >/dev/null 2>&1 && return
     command -v apt-get >/dev/null 2>&1 || return
-    [ "$(id -u)" != 0 ] || timeout 300 apt-get update -qq || true
-    mkdir -p "$1"
+    echo "unpacking $1 in $2"
+    update_package_lists
+    mkdir -p "$2"
     local package
-    for package in promtool prometheus; do
-        env --chdir "$1" timeout 300 apt-get download -qq "$package" 2>/dev/null || continue
-        dpkg-deb --extract "$1/$package"_*.deb "$1" && return
+    for package in "${@:3}"; do
+        env --chdir "$2" timeout 300 apt-get download -qq "$package" 2>/dev/null || continue
+        dpkg-deb --extract "$2/$package"_*.deb "$2" && return
     done
     return 1
 }

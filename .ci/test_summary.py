@@ -10,7 +10,7 @@ SUMMARY = Path(__file__).with_name("summary.py")
 
 
 def rust(output: str = "", result: str = "") -> dict[str, str]:
-    """A report of nextest with one test."""
+    """A report of rust_tests.py with one test."""
     case = f'<testcase classname="fencefs::mount" name="a::b">{result}<system-err>{output}</system-err></testcase>'
     return {"rust.xml": f"<testsuite>{case}</testsuite>"}
 
@@ -56,9 +56,11 @@ class Verdict(unittest.TestCase):
     def test_a_strict_run_allows_the_listed_skips(self) -> None:
         for files in skips_for("needs XFS quotas"):
             self.assertNotIn("docker", self.summary(files, "--strict", status=0))
-        for reason in ("ignored", "expression"):
-            listing = '{"rust-suites": {"s": {"testcases": {"t": {"filter-match": {"reason": "' + reason + '"}}}}}}'
-            self.assertIn("1 skipped", self.summary({"rust.json": listing}, "--strict", status=0))
+
+    def test_what_was_left_out_is_counted_unless_another_step_ran_it(self) -> None:
+        files = rust() | {"rust.left-out": "a::b\tslow\nc\tslow\nd\tslow\n"}
+        said = self.summary(files, "--strict", "--other-stages", "lint", "csi", status=0)
+        self.assertRegex(said, "(?s)left out:\n +2 slow.*lint, csi.*scripts/test --all")
 
     def test_an_allowed_skip_hides_no_other_skip_of_the_same_test(self) -> None:
         files = rust("skipped: needs XFS quotas\nskipped: needs root\nskipped: needs root\n")

@@ -29,5 +29,5 @@ jobs:
           path: |
             ~/.cargo/registry
             target
-          key: ubuntu-24.04-${{ matrix.stage }}-${{ hashFiles('Cargo.*', 'client/Cargo.*', '.ci/github', '.ci/requirements.txt', 'csi/*/requirements.txt') }}
+          key: ubuntu-24.04-${{ matrix.stage }}-${{ hashFiles('Cargo.*', 'client/Cargo.*', '.ci/github', '.ci/tool-versions.sh', '.ci/requirements.txt', 'csi/*/requirements.txt') }}
       - run: .ci/github gate ${{ matrix.stage }}

@@ -66,8 +66,11 @@ tools() {
     command -v micromamba >/dev/null || die "no micromamba, which installs Kubernetes from conda-forge"
     rm -rf "$tools"
     mkdir -p "$tools/debs"
-    micromamba create -qy -p "$tools/conda" -c conda-forge etcd kubernetes-{server,node,client}=1.34 kubernetes-helm=4
-    micromamba create -qy -p "$tools/helm3" -c conda-forge kubernetes-helm=3
+    # shellcheck source=.ci/tool-versions.sh
+    . "${self%/*}/../../.ci/tool-versions.sh"
+    micromamba create -qy -p "$tools/conda" -c conda-forge "etcd=${CONDA_VERSIONS[etcd]}" \
+        kubernetes-{server,node,client}="${CONDA_VERSIONS[kubernetes]}" "kubernetes-helm=${CONDA_VERSIONS[kubernetes-helm]}"
+    micromamba create -qy -p "$tools/helm3" -c conda-forge "kubernetes-helm=${CONDA_VERSIONS[helm3]}"
     (cd "$tools/debs" && apt-get download -qq containerd runc containernetworking-plugins busybox-static)
     for deb in "$tools"/debs/*.deb; do dpkg-deb -x "$deb" "$tools/debian"; done
     touch "$tools/complete"

@@ -1,7 +1,11 @@
 """Suites that are crates: built once, into a directory of the script's own."""
 
 import os
+import re
 import subprocess
+from pathlib import Path
+
+VERSIONS = Path(__file__).resolve().parents[2] / ".ci/tool-versions.sh"
 
 
 def program(args, name):
@@ -12,7 +16,8 @@ def install(args, name):
     if not os.path.exists(program(args, name)):
         print(f"building {name}", flush=True)
         target = os.path.join(args.tools, "target")
-        subprocess.run(["cargo", "install", "--locked", "--debug", "--root", args.tools, "--target-dir", target, name],
+        [pinned] = re.findall(rf"\[{name}\]=([\d.]+)", VERSIONS.read_text())
+        subprocess.run(["cargo", "install", "--locked", "--debug", "--root", args.tools, "--target-dir", target, f"{name}@{pinned}"],
                        check=True, timeout=1800)
 
 
