@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, lib, mount, client, csi, soak]
+        stage: [short, lint, lib, mount, client, csi, soak]
     runs-on: ubuntu-24.04
     # scripts/test ends itself before this limit, and then still prints its summary.
     timeout-minutes: 100
