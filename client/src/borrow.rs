@@ -1,27 +1,36 @@
 //! Borrows read-only descriptors of records from the daemon, so that values are read without it.
 //!
-//! The request is an ioctl on the keys' directory. The descriptors come through a *channel*, a socket that the daemon hands out on
-//! request. Neither the channel nor a descriptor keeps the mount busy.
+//! The request is an ioctl on the keys' directory. The descriptors come through a *channel*, a socket that
+//! the daemon hands out on request. A read-only mount cannot create that socket. A record has no owner in the
+//! idmapped mount through which it is lent, so "others" must be able to read it.
 //!
-//! The daemon checks and counts a lent value as it does an open(2). Neither a descriptor nor the socket keeps
-//! the mount busy. The library uses paths instead with an old daemon, during a reload, and where the daemon
-//! does not lend:
+//! # When the daemon lends (docs/reference/library.md)
 //!
-//! - without an idmapped mount that leases follow, which needs root and a kernel fix of March 2023 (on tmpfs,
-//!   Linux 6.3);
-//! - on a read-only mount, where the socket cannot be created;
-//! - to a process outside its PID namespace, or with `CAP_DAC_READ_SEARCH` or `CAP_LEASE` but not
-//!   `CAP_SYS_ADMIN`. It checks only the process that asks, which can pass the descriptor on;
-//! - a value that "others" may not read, since a record has no owner in the idmapped mount;
+//! The daemon checks and counts a [lent](../library.md#lending) value as it does an open(2). Neither a lent
+//! descriptor nor the socket that carries it keeps the mount busy. The library opens paths instead with a
+//! daemon that is too old to lend, and during a reload.
+//!
+//! The daemon lends through an idmapped mount of the store, on which leases must work. That needs a kernel
+//! fix of March 2023, and on tmpfs Linux 6.3.
+//!
+//! It does not lend to a process outside its PID namespace, or to one that has `CAP_DAC_READ_SEARCH` or
+//! `CAP_LEASE` but not `CAP_SYS_ADMIN`. It checks only the process that asks, which can pass the descriptor
+//! on.
+//!
+//! It does not lend these values:
+//!
 //! - a value that is being written, a symbolic link, an attached value, or one whose checksum is unverified
 //!   since a crash;
-//! - a value of the one user that the idmapping must have. That ID is drawn at each boot from the billion
-//!   that begin at 2,147,483,648, and chown(2) to it fails with EINVAL.
+//! - a value that belongs to the one user ID which the idmapped mount must map. That ID is drawn at each boot
+//!   from the billion that begin at 2,147,483,648, and chown(2) to it fails with EINVAL.
+//!
+//! # Lent descriptors (docs/reference/library.md)
 //!
 //! Even root in a container cannot change, link or lease a lent record. These limits remain:
 //!
 //! - A descriptor sees edits in place, and zeros if the daemon truncates a record that outgrew its quota. So
-//!   every borrower must check the length and times after a read, and then try the path.
+//!   every borrower must check the length and times after a read, and read by the value's path if they have
+//!   changed.
 //! - A deleted value counts for its tenant until its descriptor is closed, also after a reload or a crash.
 //!   After a removal, that may begin only once no removal has files left. It is not counted if it was
 //!   quarantined, was deleted in the last seconds before a crash, or if the daemon ended while a removal was

@@ -1,10 +1,10 @@
 //! `fencefs bump`: an operator's word that the ledger of a fleet counts as it is, though it went backwards.
 //!
-//! # Promised behaviour
+//! # A restored ledger (docs/reference/removals.md)
 //!
-//! `fencefs bump` advances the sequence numbers of requests (their generations) by 1,000,000,000, so that no
-//! new request reuses the number of a lost request. It also lets each store register with etcd once more.
-//! Running `bump` does no harm if no request was lost.
+//! After a [restore of etcd](../removals.md#after-a-restore-of-etcd), `fencefs bump` advances the generations
+//! of removal requests by 1,000,000,000, so that no new request reuses the number of a lost request. It also
+//! lets each store register with etcd once more. Running `bump` does no harm if no request was lost.
 //!
 //! The command fails if etcd has no ledger at the given address.
 //!

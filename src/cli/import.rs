@@ -1,17 +1,18 @@
 //! `fencefs import`: a Mooncake directory's values into a store that is not mounted.
 //!
-//! # Promised behaviour
+//! # Import (docs/reference/migration.md)
+//!
+//! These rules apply to `fencefs import STORE --from DIR`:
 //!
 //! - If the store has unfinished removals, the command carries them out first. If one of them fails, nothing
 //!   is imported.
 //! - The command validates every entry of DIR before it copies anything. A directory that it cannot read is
 //!   an error.
-//! - An import never evicts. It stops before the store reaches the point at which eviction would start, which
-//!   is the high watermark of any limit. If the command can tell beforehand that the values will not fit, it
-//!   copies nothing.
+//! - An import stops before the store reaches the point at which eviction would start, which is the high
+//!   watermark of any limit. If the command can tell beforehand that the values will not fit, it copies
+//!   nothing.
 //! - Once it has printed its summary, all copied values are on disk.
-//!
-//! Values that were copied stay in the store in either case.
+//! - Values that were copied stay in the store even if the command fails.
 //!
 //! # import (docs/reference/formats.md)
 //!

@@ -1,9 +1,9 @@
 //! `fencefs prefetch`: has the daemon read values into the page cache, and waits for it.
 //!
-//! # Promised behaviour
+//! # prefetch (docs/reference/cli.md)
 //!
-//! The reads of a prefetch do not count as hits, and they do not change the eviction order. A mount runs one
-//! prefetch at a time.
+//! The reads of a [prefetch](../cli.md#prefetch) do not count as hits, and they do not change the eviction
+//! order. A mount runs one prefetch at a time.
 //!
 //! A prefetch that ends at the limit of `--bytes` or `--time` has exit code 0. If a value cannot be read, the
 //! daemon skips it, and the exit code is 1.

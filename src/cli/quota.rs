@@ -1,6 +1,6 @@
 //! `fencefs quota`: shows or sets the quota of a store or of a tenant, through the control file.
 //!
-//! # Promised behaviour
+//! # Setting a quota (docs/reference/capacity.md)
 //!
 //! A tenant's quota may be larger than the store's quota. These settings are refused with EINVAL:
 //!

@@ -1,14 +1,14 @@
 //! `fencefs umount`: unmount, say who is in the way, and wait until the daemon has let the store go.
 //!
-//! # Promised behaviour
+//! # umount (docs/reference/cli.md)
 //!
-//! Without `--lazy`, the command waits for these things:
+//! Without `--lazy`, `fencefs umount` waits as follows:
 //!
-//! - a container that is stopping, to release the mount: 2 s, or `--timeout` if that is longer
-//! - programs that read the event feed, to close the feed: 2 s
-//! - the helper process of an earlier command that timed out, to exit: `--timeout`, or 30 s by default
-//! - the daemon, to close the store: `--timeout`, or by default until the daemon has made no progress for
-//!   30 s
+//! - A container that is stopping gets 2 s to release the mount, or `--timeout` if that is longer.
+//! - Programs that read the event feed get 2 s to close it.
+//! - The helper process of an earlier command that timed out gets `--timeout` to exit, or 30 s by default.
+//! - The daemon gets `--timeout` to close the store. By default, the command waits until the daemon has made
+//!   no progress for 30 s.
 //!
 //! The exit code is 1 in two cases:
 //!
@@ -17,7 +17,7 @@
 //!
 //! SIGTERM and SIGINT make the daemon detach the mount at once. SIGHUP does the same if the daemon runs in
 //! the foreground. Within a second, the daemon then discards the files that were still being written, and
-//! exits.
+//! exits. [Under a supervisor](operations.md#the-supervisor), a new daemon may take over instead.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

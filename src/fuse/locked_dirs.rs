@@ -4,11 +4,10 @@
 //! ESTALE. The kernel drops its locks and walks the path again, and the first request of that walk waits instead. A call that names no
 //! directory on its way (a bare name, on a mount whose permissions the kernel does not check) sends no such request, and waits locked.
 //!
-//! # Promised behaviour
+//! # Calls that wait for a removal (docs/reference/removals.md)
 //!
-//! While a removal clears a tenant, a call that changes the tenant waits for up to `--fence-wait`. Normally
-//! that wait does not delay other calls. But the waiting call holds the kernel's lock on its directory if
-//! both of these conditions are true:
+//! A call that [waits for a removal](../removals.md#during-a-removal) normally does not delay other calls.
+//! But the waiting call holds the kernel's lock on its directory if both of these conditions are true:
 //!
 //! - The mount was made by root with `--no-allow-other`, or it was recently handed over to a new daemon.
 //! - The name that the call changes is directly in the caller's working directory, at the top of a

@@ -6,7 +6,10 @@
 //! come in quick succession, and all idle processors spin meanwhile. On a large machine that would cost the others their highest
 //! frequencies, so there only the event loop spins (`busy_poll.rs`).
 //!
-//! # Promised behaviour
+//! # Processor sleep and priority (docs/reference/cli.md)
+//!
+//! Without `--no-keep-awake`, the daemon [keeps processors awake](../cli.md#processor-sleep) in one of two
+//! ways:
 //!
 //! - All idle processors stay awake if the daemon runs as root, the machine has at most 8 processors, and the
 //!   kernel has a cpuidle driver. The daemon requests this through `/dev/cpu_dma_latency`. It does so during

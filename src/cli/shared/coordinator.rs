@@ -1,6 +1,9 @@
 //! Who keeps the removal requests, from the command line and the file that says more of it.
 //!
-//! # Promised behaviour
+//! # The settings for etcd (docs/reference/removals.md)
+//!
+//! These rules apply to the file of `--coordinator-file` and the URL of `--coordinator`, which
+//! [set up a fleet](../removals.md#set-up):
 //!
 //! - A value in the file may be in quotes, and may be followed by a comment (` # ...`). A password without
 //!   quotes cannot have a comment, because the whole rest of the line is taken as the password.

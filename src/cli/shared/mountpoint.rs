@@ -1,8 +1,8 @@
 //! Where a mount may go: paths made canonical, wrong pairs refused, the remains of a crashed daemon cleared away.
 //!
-//! # Promised behaviour
+//! # mount (docs/reference/cli.md)
 //!
-//! `fencefs mount` refuses these arguments:
+//! `fencefs mount STORE MOUNTPOINT` refuses these arguments:
 //!
 //! - STORE is a directory that has files but is not a store.
 //! - STORE names several directories, a device or a URL.
@@ -12,8 +12,8 @@
 //! If an earlier daemon is still closing the store, the command waits for that daemon. It gives up when the
 //! closing makes no progress for 10 s.
 //!
-//! It warns if STORE's parent directory is missing, since the drive may not be mounted. It also warns if
-//! MOUNTPOINT is not empty, since the mount hides the files there.
+//! The command warns if STORE's parent directory is missing, since the drive may not be mounted. It also
+//! warns if MOUNTPOINT is not empty, since the mount hides the files there.
 //!
 //! The tenant of `--tenant` is created if it does not exist.
 

@@ -1,10 +1,10 @@
 //! The warning before a quota evicts most of what is stored.
 //!
-//! # Promised behaviour
+//! # Mounting with a smaller quota (docs/reference/cli.md)
 //!
-//! A `--size` that evicts more than half of the stored data causes a warning in the log. On a terminal, the
-//! command also warns beforehand and waits 5 s, so that you can press Ctrl-C. It can do so only if it knows
-//! how much is stored: at a reload, or when the last daemon stopped cleanly.
+//! A `--size` that evicts more than half of the stored data causes a warning in the log. On a terminal,
+//! `fencefs mount` also warns beforehand and waits 5 s, so that you can press Ctrl-C. It can do so only if it
+//! knows how much is stored: at a reload, or when the last daemon stopped cleanly.
 
 use std::io::IsTerminal;
 use std::path::Path;

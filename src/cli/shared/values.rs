@@ -1,6 +1,8 @@
 //! Parsers for the values that several commands take.
 //!
-//! # Promised behaviour
+//! # Values of options (docs/reference/cli.md)
+//!
+//! Besides [sizes and times](../cli.md#values), options take values in these forms:
 //!
 //! - A percentage is a number from 1 to 100, with or without `%`.
 //! - Permission bits are written in octal, such as `0750`.

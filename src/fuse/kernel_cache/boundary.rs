@@ -1,28 +1,30 @@
 //! What the kernel remembers of a scope whose removal was accepted: nothing, before anybody is told of that.
 //!
-//! # Promised behaviour
+//! # The kernel's cache (docs/reference/removals.md)
 //!
-//! The wait for the kernel is independent of the number of keys only for a global removal on Linux 6.16 or
-//! later.
+//! The wait for the kernel's cache before a removal is [accepted](../removals.md#guarantees) grows with the
+//! number of keys, except for a global removal on Linux 6.16 or later.
 //!
-//! A removal waits a second for the kernel to drop the names of open files, and only 50 ms while a call
-//! waits for a fence with its locks. If that is too short, stat(2) finds those names until they are dropped.
+//! A removal waits a second for the kernel to drop the names of open files. It waits only 50 ms while a
+//! [waiting call holds a directory's lock](#calls-that-wait-for-a-removal). If that is too short, stat(2)
+//! finds those names until they are dropped.
 //!
 //! Before Linux 6.18, getcwd(3) in a tenant's directory can fail after a removal, until some process looks up
 //! the directory's path again.
 //!
-//! Descriptors that were opened before the removal behave as follows, both during the removal and after it:
+//! # Descriptors from before a removal (docs/reference/removals.md)
 //!
-//! - read, mmap, fstat: They keep working.
-//! - close, fsync, ftruncate or fallocate by a writer: They fail with ESTALE. A new value that was being
-//!   written is discarded.
-//! - write: It fails with ESTALE. With passthrough it succeeds, but the data goes to a file that has been
+//! Descriptors that were opened before a removal behave as follows, both during the removal and after it:
+//!
+//! - mmap and fstat keep working, as read does.
+//! - A writer's ftruncate and fallocate fail with ESTALE and discard its new value, as close and fsync do.
+//! - write fails with ESTALE. With passthrough it succeeds, but the data goes to a file that has been
 //!   unlinked.
-//! - fchmod, fchown, futimens, fsetxattr: They fail with ESTALE.
-//! - lookup or create in a removed directory: They fail with ENOENT. If the tenant keeps its directories,
-//!   they work again once the removal has ended.
-//! - stat of a removed directory: It fails with ENOENT during the removal. Afterwards it shows an empty
-//!   directory with a link count of 0, as on ext4.
+//! - fchmod, fchown, futimens and fsetxattr fail with ESTALE.
+//! - A lookup or a create in a removed directory fails with ENOENT. If the tenant
+//!   [keeps its directories](../removals.md#keeping-directories), both work again once the removal has ended.
+//! - stat of a removed directory fails with ENOENT during the removal. Afterwards it shows an empty directory
+//!   with a link count of 0, as on ext4.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

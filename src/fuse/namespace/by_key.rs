@@ -5,31 +5,32 @@
 //! never waited for: the request holds this directory's lock in the kernel, and a rename between the two directories
 //! may hold the other one.
 //!
-//! # Promised behaviour
+//! # Keys by name (docs/reference/files.md)
 //!
-//! A key has no usable path in these cases:
+//! In these cases a key has no usable path, and programs reach it only through
+//! [the directory `by-key`](../semantics.md#keys-by-name):
 //!
 //! - The key contains a NUL, starts or ends with a slash, or has a component that is empty, `.` or `..`.
 //! - The key's first component is `.fencefs`.
 //! - The key conflicts with other keys. Either the key is also a directory of other keys, or it lies below a
 //!   key that is a file.
 //!
-//! A key is encoded as follows:
+//! A key's name in `by-key` is encoded as follows:
 //!
 //! - The bytes that RFC 3986 calls unreserved stand for themselves. Every other byte is written as `%XX` in
-//!   upper case, so the key `a//b` becomes `a%2F%2Fb`.
+//!   upper case.
 //! - The keys `.` and `..` are written as `%2E` and `%2E%2E`.
 //! - The empty key is written as `%`. Only an import can create the empty key.
 //! - Any other spelling of a key gives ENOENT. The encoded name of a directory gives ENOENT too.
 //!
-//! The operations behave as follows:
+//! Calls in `by-key` behave as follows:
 //!
-//! - open, create, unlink, stat, extended attributes, pins: They work on every key. Creating a key that has
-//!   an ordinary path fails with ENOENT if the parent directory of that path does not exist.
-//! - rename: It works between two keys that have no usable path, and between such a key and an ordinary path.
-//!   It fails with EXDEV if a name in `by-key` stands for a key that has an ordinary path. Renaming a
-//!   directory fails with EPERM.
-//! - mkdir, mknod, symlink, link: They fail with EPERM.
+//! - open, create, unlink, stat, extended attributes and pins work on every key. Creating a key that has an
+//!   ordinary path fails with ENOENT if the parent directory of that path does not exist.
+//! - rename works between two keys that have no usable path, and between such a key and an ordinary path. It
+//!   fails with EXDEV if a name in `by-key` stands for a key that has an ordinary path. Renaming a directory
+//!   fails with EPERM.
+//! - mkdir, mknod, symlink and link fail with EPERM.
 //!
 //! The directory `by-key` has the owner and mode of the tenant's directory. fencefs also checks the
 //! permissions of the directories on the key's ordinary path. A lookup needs search permission on those

@@ -1,19 +1,21 @@
 //! The entries of a directory: making and removing them, and the room that is left for more.
 //!
-//! # Promised behaviour
+//! # Names and directories (docs/reference/files.md)
 //!
 //! - rmdir of the tenant `default` fails with EPERM, and mkdir of an invalid tenant's name fails with EINVAL.
 //! - Creating a file in the root fails with EPERM, and renaming a file into the root fails with EXDEV.
-//! - If the store is on ext4 with 1 KiB blocks, the limit of a key is about 930 bytes. With 2 KiB blocks it
-//!   is about 1,950 bytes.
+//! - If the store is on ext4 with 1 KiB blocks, a key can be about 930 bytes long. With 2 KiB blocks the
+//!   limit is about 1,950 bytes.
 //! - `stat -f -c %l DIR` prints the length of the longest name that can be created in DIR.
 //! - A change of `.fencefs` or its entries fails with EPERM, except in `by-key`.
 //!
 //! rmdir fails with ENOTEMPTY if the directory has entries, or if a key is being created in it. But a key
 //! that is being created is normally hidden from listings, so programs such as `rm -rf` and
 //! `find -empty -delete` cannot unlink it first. Therefore, if the caller has listed the directory without
-//! seeing the new key, rmdir succeeds and discards that key. A bare rmdir fails instead, so that it does not
-//! take a value away from its writer.
+//! seeing the new key, rmdir succeeds and discards that key. An rmdir without such a listing fails instead,
+//! so that it does not take a value away from its writer.
+//!
+//! # What df shows (docs/reference/capacity.md)
 //!
 //! As available space, `df` shows the unused part of the quota, but never more than the disk's free space
 //! plus the data that can be evicted.

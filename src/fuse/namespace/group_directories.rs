@@ -2,9 +2,9 @@
 //!
 //! The Kubernetes driver gives every directory of a volume to a pod's `fsGroup`. With this it must walk the volume only once.
 //!
-//! # Promised behaviour
+//! # Directories for a tenant's group (docs/reference/files.md)
 //!
-//! The attribute `user.fencefs.group_directories` has these values:
+//! The attribute `user.fencefs.group_directories` of a tenant's directory has these values:
 //!
 //! - `off`: New directories get the mode that the program asks for.
 //! - `new`: A new directory that inherits the set-group-ID bit also gets `g+rwx`, regardless of the requested

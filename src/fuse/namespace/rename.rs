@@ -1,18 +1,16 @@
 //! RENAME. The values that are being written under a name go where it goes, and are discarded when it is replaced.
 //!
-//! # Promised behaviour
+//! # Renaming a file (docs/reference/files.md)
 //!
-//! A value that is being written is discarded if another file is renamed over its key. Renaming a directory
-//! over such a key fails with ENOTDIR.
+//! Renaming a directory over a key that is being written fails with ENOTDIR.
 //!
 //! Renaming a file to a longer key can take one more block of the disk, so a rename can cause evictions.
 //!
 //! - If another process is overwriting the key during the rename, that process's new value follows the key to
 //!   its new name.
-//! - `RENAME_NOREPLACE` works.
 //! - `RENAME_EXCHANGE` works for directories and for published values. It fails with EINVAL for a value that
 //!   is not published yet.
-//! - All other flags of renameat2(2) fail with EINVAL.
+//! - Flags of renameat2(2) other than `RENAME_EXCHANGE` and `RENAME_NOREPLACE` fail with EINVAL.
 //!
 //! During a rename, fencefs stores both the old and the new key in an extended attribute of the value's file
 //! in the store. If the two keys together exceed about 3,800 bytes, or that file has no room left for
@@ -22,9 +20,11 @@
 //! - After the rename, an in-place edit fails with EBUSY for as long as a reader still has the old copy open.
 //! - `RENAME_EXCHANGE` of two keys that are this long fails with ENAMETOOLONG.
 //!
-//! A directory moves with all its contents, including files that are open, still being written, or being
-//! evicted. It may replace an empty directory. After a crash, the directory is either completely renamed or
-//! not renamed at all.
+//! # Renaming a directory (docs/reference/files.md)
+//!
+//! A renamed directory takes along even the files that are open, still being written, or being evicted. It
+//! may replace an empty directory. After a crash, the directory is either completely renamed or not renamed
+//! at all.
 //!
 //! A directory's rename has two phases:
 //!
@@ -39,7 +39,7 @@
 //! - ENAMETOOLONG: A key below the directory would become too long.
 //! - EDQUOT: The new path is longer, and a tenant that never evicts has too little quota left for the longer
 //!   keys.
-//! - EXDEV: A key that has no usable path is below the old name or the new name.
+//! - EXDEV: A key that has [no usable path](#keys-by-name) is below the old name or the new name.
 //! - EXDEV: The directory's old and new path together exceed about 3,800 bytes.
 
 use std::sync::Arc;

@@ -1,14 +1,16 @@
 //! SETATTR: length, owner, mode and times.
 //!
-//! # Promised behaviour
+//! A directory's times are not written at each change, since every create would then cost a second write to
+//! the disk.
+//!
+//! # Length, owner, mode and times (docs/reference/files.md)
 //!
 //! Opening a file for writing and writing nothing changes only `st_ctime`. An open with O_RDONLY|O_TRUNC
 //! empties the value in place.
 //!
 //! truncate, utimens, chmod, chown and setxattr take effect immediately. If the calling process is writing a
-//! staged (not yet published) value under that name, these calls apply to the staged value. A change of the
-//! mode, the owner or the ACL then applies to the old value too, because other processes still use the old
-//! value.
+//! staged value under the name that it gives, these calls apply to the staged value. A change of the mode,
+//! the owner or the ACL then applies to the old value too, because other processes still use the old value.
 //!
 //! An overwrite that runs at the same time never undoes a change of the mode, the owner or the extended
 //! attributes.
@@ -16,8 +18,7 @@
 //! - A directory's timestamps also change when a key in the directory is overwritten. After a crash of the
 //!   daemon, they can go back to earlier values.
 //! - With passthrough, access times are updated according to the mount options of the store's filesystem.
-//! - The times of directories are kept in memory, and saved at a clean stop. Otherwise every create would
-//!   cost a second write to the disk.
+//! - The times of directories are kept in memory, and saved at a clean stop.
 
 use std::sync::Arc;
 use std::time::Duration;

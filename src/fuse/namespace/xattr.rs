@@ -3,21 +3,22 @@
 //! `user.fencefs.*` is the project's and never listed: `digest`, `tenant`, `epoch`, `path`, `pin` and `retain` are answered from the
 //! index, `ttl` from the record.
 //!
-//! # Promised behaviour
+//! # Extended attributes (docs/reference/files.md)
 //!
-//! - `user.fencefs.epoch`: It gives the key's epoch. Only a process that is writing the file can set it;
-//!   others get EPERM.
-//! - `user.fencefs.pin`: Setting it to 1 pins the key, and setting it to 0 unpins the key. Any other value
-//!   fails with EINVAL. It reads as 0 for a key that is retained but has no permanent pin.
-//! - `user.fencefs.retain`: Setting it to a decimal number retains the key for that many seconds. Setting it
-//!   to 0, or removing it, ends the retention. Reading it gives the seconds that are left, or ENODATA if the
-//!   key is not retained.
-//! - `user.fencefs.ttl`: Setting it to a decimal number gives the key its own time to live of that many
-//!   seconds. Reading it gives the number that was set, not the time that is left.
-//! - other `user.fencefs.*`: Setting one fails with EPERM.
-//! - other `user.*`, and POSIX ACLs: They are stored as on ext4. On the root of the mount and on a tenant's
-//!   directory they fail with EOPNOTSUPP.
-//! - `trusted.*`, `security.*`: Setting one fails with EOPNOTSUPP, and reading one fails with ENODATA.
+//! [File semantics](../semantics.md#attributes) says what the attributes of fencefs mean.
+//!
+//! - Only a process that is writing a file can set its `user.fencefs.epoch`. Others get EPERM.
+//! - Setting `user.fencefs.pin` to anything but 0 or 1 fails with EINVAL. It reads as 0 for a key that is
+//!   retained but has no permanent pin.
+//! - `user.fencefs.retain` takes a decimal number. Setting it to 0, or removing it, ends the retention.
+//!   Reading it fails with ENODATA if the key is not retained.
+//! - `user.fencefs.ttl` takes a decimal number. Reading it gives the number that was set, not the time that
+//!   is left.
+//! - Setting any other `user.fencefs.*` attribute of a key fails with EPERM.
+//! - Other `user.*` attributes and POSIX ACLs are stored as on ext4. On the root of the mount and on a
+//!   tenant's directory they fail with EOPNOTSUPP.
+//! - Setting a `trusted.*` or `security.*` attribute fails with EOPNOTSUPP, and reading one fails with
+//!   ENODATA.
 //!
 //! If the store is on ext4, a key's name and all its attributes must fit together in one block of the
 //! filesystem. An attribute that does not fit fails with ENOSPC.

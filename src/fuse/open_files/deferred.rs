@@ -3,11 +3,11 @@
 //! To every other request such a value counts as published: a request that names it publishes it first (`pending_close.rs`). So do
 //! the timer and the end of the mount.
 //!
-//! # Promised behaviour
+//! # Temporary files (docs/reference/writing.md)
 //!
-//! The close of a temporary file reserves space for the value and reports errors as usual, but does not
-//! publish the value. The writer's rename then publishes the value under its final name. If anything else
-//! uses the file's name or its directory before the rename, fencefs first publishes the file under its
+//! With `--defer-temp-files`, the close of a [temporary file](../semantics.md#temporary-files) reserves space
+//! for the value and reports errors as usual, but does not publish the value. If anything else uses the
+//! file's name or its directory before the writer's rename, fencefs first publishes the file under its
 //! temporary name. fencefs also does that if no rename comes within 0.1 s.
 //!
 //! - Until the first write, the file's timestamps can be some seconds earlier than its creation.

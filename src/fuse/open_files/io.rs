@@ -1,14 +1,14 @@
 //! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
 //!
-//! # Promised behaviour
+//! # Reads and writes (docs/reference/files.md)
 //!
 //! - fallocate can allocate space, punch holes and zero ranges, if the store's filesystem can. Its other
 //!   modes fail with EOPNOTSUPP, because FUSE does not pass them on.
-//! - With `--direct-io lenient`, the daemon writes whole blocks directly to the disk, and writes the partial
-//!   blocks at either end through the page cache. The same applies when an existing value is opened with
-//!   O_WRONLY.
-//!
-//! Any alignment works where the daemon does the reading or writing, for example with `--passthrough off`.
+//! - If a new value is written with [O_DIRECT](../semantics.md#o_direct) under `--direct-io lenient`, the
+//!   daemon writes whole blocks directly to the disk, and writes the partial blocks at either end through the
+//!   page cache. The same applies when an existing value is opened with O_WRONLY.
+//! - O_DIRECT works with any alignment where the daemon does the reading or writing, for example with
+//!   `--passthrough off`.
 //!
 //! The kernel does not pass every call on to the file behind a passthrough descriptor:
 //!

@@ -3,7 +3,7 @@
 //! An open through a descriptor that writes (`/dev/stdout`, `/dev/fd/N`) must write the same value, but looks like an open by name. So
 //! a caller that may have such a descriptor is retried, and has one if it returns without a lookup.
 //!
-//! # Promised behaviour
+//! # Opening and reopening (docs/reference/files.md)
 //!
 //! - Opening /dev/fd/N or /proc/self/fd/N gives the file that descriptor N was opened on, even if the key has
 //!   a new value by then.
@@ -13,6 +13,8 @@
 //!   is writing the key, it can get the value that is still being written.
 //! - If a process calls stat or access at the very instant in which another process creates the key, the call
 //!   can find the file although it is not yet visible. An open of the file then fails with ENOENT.
+//!
+//! # The limit on open files (docs/reference/files.md)
 //!
 //! The daemon can use file descriptors up to its hard limit (RLIMIT_NOFILE). It refuses opens with EMFILE
 //! before it reaches that limit, so that closes still succeed. It also keeps a single client from taking all

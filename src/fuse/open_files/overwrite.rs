@@ -7,11 +7,11 @@
 //! come to the daemon. So does a writer that cannot be retried. At publication a new node takes the name, and the close is answered when
 //! the kernel has forgotten the old entry.
 //!
-//! # Promised behaviour
+//! # Overwrites (docs/reference/writing.md)
 //!
-//! Until the writer closes the file, the new value is visible only through the descriptors that the writing
-//! process has opened for writing. A system call that races with the replacement acts on one complete value,
-//! either the old value or the new value.
+//! Until the writer of an [overwrite](../semantics.md#overwrites) closes the file, the new value is visible
+//! only through the descriptors that the writing process has opened for writing. A system call that races
+//! with the replacement acts on one complete value, either the old value or the new value.
 //!
 //! If a key is evicted while a process overwrites it, an unlink or rename of the key by that process fails
 //! with ENOENT. The process's close still stores the new value under the key. The same happens if the key is
@@ -25,7 +25,10 @@
 //!   second, the open fails with EBUSY.
 //! - An open that races with a removal can fail with ESTALE.
 //!
-//! Two values share one inode until the close in three cases:
+//! # Two values on one inode (docs/reference/writing.md)
+//!
+//! An overwrite normally gives the new value its own inode. In three cases, it shares one inode with the
+//! key's other value until the close:
 //!
 //! - Empty key: The key's current value is empty.
 //! - New key: Another process has created the key, and has not written to it yet.
@@ -54,8 +57,7 @@
 //! - `copy_file_range` can stop at the length of the other value.
 //! - With passthrough, a memory map of the writer's /dev/fd/N shows the other value.
 //! - Without passthrough, a writer that has mapped the file can get SIGBUS, or lose stores to the map, at the
-//!   instant in which another process creates the same key. If several processes are to map one file, create
-//!   and close the file first.
+//!   instant in which another process creates the same key.
 //!
 //! With an empty key or a new key, these things can happen if the mount has no passthrough or uses checksums:
 //!

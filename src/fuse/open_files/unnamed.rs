@@ -1,12 +1,12 @@
 //! TMPFILE and LINK: a staged value without a name, which only a link publishes.
 //!
-//! # Promised behaviour
+//! # Unnamed files (docs/reference/writing.md)
 //!
-//! The link can fail with the same errors as the close of an ordinary file, such as ENOSPC, and those errors
-//! discard the value. These errors only refuse the link, and leave the file as it is:
+//! If the link of a [file that was opened with O_TMPFILE](../semantics.md#unnamed-files) fails with an error
+//! of a close, such as ENOSPC, fencefs discards the value. These errors only refuse the link, and leave the
+//! file as it is:
 //!
-//! - EEXIST: The key exists, or somebody is writing it. To replace a key, link the file under another name,
-//!   and rename that name to the key.
+//! - EEXIST: The key exists, or somebody is writing it.
 //! - EXDEV: The new name is in another tenant.
 //! - EPERM: The new name is in the directory `by-key`.
 //! - EPERM or EXDEV: The file has been linked before, or its only remaining descriptors were opened with

@@ -3,10 +3,12 @@
 //! A waiting write has no thread. It is parked, and checked by a thread that never blocks, so a ledger that
 //! hangs delays neither its time limit nor a signal.
 //!
-//! # Promised behaviour
+//! # Waiting for a removal (docs/reference/control-file.md)
 //!
-//! - The wait holds up nobody else, except those who share the writer's open file, or a bind mount of the
-//!   control file alone.
+//! These rules apply to a [`remove-all` with `wait`](../control-file.md#waiting-for-a-removal):
+//!
+//! - The wait holds up nobody else, except programs that share the writer's open file, or that share a bind
+//!   mount of only the control file.
 //! - The later lines of the same write run after the removal is complete.
 //! - A line with `wait` must have its newline in the same write. Otherwise the write fails with EINVAL.
 //! - The time limit and signals take effect only once the request has been accepted.

@@ -3,11 +3,12 @@
 //! While the file has a reader, the store queues its events without waiting, and a thread copies each to the readers who may list
 //! its key. A read that finds nothing is parked. FUSE interrupts are off on this mount, so a parked read checks its caller for signals.
 //!
-//! # Promised behaviour
+//! # The event feed (docs/reference/control-file.md)
 //!
-//! An event for a key goes only to readers who could see that key in a directory listing. The reader needs
-//! read permission on the key's directory, and search permission on the directories above it. The daemon
-//! checks this with the credentials that the reader had when it opened the feed.
+//! In [`.fencefs/events`](../control-file.md#events), an event for a key goes only to readers who could see
+//! that key in a directory listing. The reader needs read permission on the key's directory, and search
+//! permission on the directories above it. The daemon checks this with the credentials that the reader had
+//! when it opened the feed.
 //!
 //! - A read returns only whole lines. The exception is a buffer that is too short for the next line, which
 //!   gets the first part of that line.

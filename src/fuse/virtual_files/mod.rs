@@ -1,6 +1,6 @@
 //! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
 //!
-//! # Promised behaviour
+//! # The files in .fencefs (docs/reference/control-file.md)
 //!
 //! In a mount that shows a single tenant (`mount --tenant`), the `.fencefs/` at the root is that tenant's. In
 //! a tenant's `.fencefs`, a command that names another tenant or has `scope=global` fails with EACCES. Its
@@ -8,8 +8,8 @@
 //! has the newest request last. Only a tenant's `.fencefs` has `by-key`. Outside a fleet, the file `fleet` is
 //! empty.
 //!
-//! sendfile(2), splice(2) and copy_file_range(2) fail on these files with EINVAL, and mmap(2) does not work.
-//! The size that stat(2) reports may not be the length of their content.
+//! sendfile(2), splice(2) and copy_file_range(2) fail with EINVAL on `control`, `status`, `metrics`,
+//! `requests`, `fleet` and `events`. The size that stat(2) reports may not be the length of their content.
 //!
 //! `--read-only` makes the commands that are written to the control file fail with EROFS. That includes
 //! `prefetch`, although it changes no data.

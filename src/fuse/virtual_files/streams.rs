@@ -8,10 +8,11 @@
 //! second line when an attempt at it has ended; a read that comes before that waits, without a thread. A fresh open that
 //! only reads gets the replies to that user's latest command in that control file, so that `echo ... > control; cat control` works.
 //!
-//! # Promised behaviour
+//! # Lines and replies (docs/reference/control-file.md)
 //!
-//! A line must be UTF-8 without control characters, and may have at most 4,096 bytes. The daemon skips blank
-//! lines and lines that begin with `#`. Any other line that is not a valid command fails with EINVAL.
+//! A line that is written to the control file must be UTF-8 without control characters, and may have at most
+//! 4,096 bytes. The daemon skips blank lines and lines that begin with `#`. Any other line that is not a
+//! valid command fails with EINVAL.
 //!
 //! - If one write(2) has several lines, the daemon runs them in order and stops at the first that fails.
 //!   write(2) then returns that command's errno.
@@ -31,7 +32,8 @@
 //! - poll(2) reports the file as readable while a reply is waiting to be read.
 //! - The daemon drops unread replies once they add up to more than 128 KiB.
 //!
-//! If a line without a newline fails, the read(2) or close(2) that made it run returns the error. If a signal
+//! A line without a newline runs when its writer reads or polls the file, or closes the file that it has
+//! opened. If such a line fails, the read(2) or close(2) that made it run returns the error. If a signal
 //! kills the writer before the line is whole, the daemon drops the line without running it. The daemon logs a
 //! warning if a close runs a line that fails.
 

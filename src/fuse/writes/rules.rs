@@ -1,36 +1,37 @@
 //! Decides who sees a staged file, and what an open gets.
 //!
-//! # Promised behaviour
+//! # Who sees a new file (docs/reference/writing.md)
 //!
 //! Before a new file is published, stat and readdir find it for these processes:
 //!
 //! - A process that has opened it, which can also read it.
 //! - A command that the writer or its child started with the file's name as an argument, if the file was
 //!   created with O_EXCL. `cat tmp123` and `--file=tmp123` count, but `-ftmp123` does not. The command can
-//!   read the file, and its readdir finds the file after a stat. Any other child may be a worker, which must
-//!   not read half a value.
+//!   read the file, and its readdir finds the file after a stat. Other children do not find the file, since
+//!   they may be workers that must not read half a value.
 //! - Any process, while the file is empty, if it was created with O_EXCL or the mount has an on-access
-//!   scanner. An open for reading fails with ENOENT.
+//!   [virus scanner](operations.md#virus-scanners). An open for reading fails with ENOENT.
 //!
 //! A process that can see the file can also unlink it. A process that can read the file can also rename it.
 //!
+//! # Several writers of one key (docs/reference/writing.md)
+//!
 //! A second open of a key that is being written behaves as follows:
 //!
-//! - Any process, with O_CREAT|O_EXCL: The open fails with EEXIST, because the staged file may be a lock
-//!   file. Pool files are an exception.
-//! - The process that staged the value, with any flags for writing: The open shares the staged value, except
-//!   as in the next item.
-//! - Another thread of that process, once the value has data, with O_TRUNC: The open gets a separate value if
-//!   the key is being overwritten. For a new key, it gets a separate value if both opens use O_WRONLY and
+//! - With O_CREAT|O_EXCL, the open fails with EEXIST in any process, unless the staged file is a
+//!   [pool](#pool-files).
+//! - If the process that staged the value opens the key for writing, it shares the staged value, except as in
+//!   the next item.
+//! - Another thread of that process can get a separate value by opening the key with O_TRUNC once the value
+//!   has data. During an overwrite it always does. For a new key, it does if both opens use O_WRONLY and
 //!   neither uses O_EXCL.
-//! - Another process, with O_CREAT without O_TRUNC: For a new key, the open shares the staged value, as
-//!   appenders and users of lock files expect. During an overwrite, the open gets the old value, which the
-//!   first writer's close then replaces.
-//! - Any process, while the value is empty, with O_CREAT|O_TRUNC|O_RDWR: The open shares the staged value,
-//!   because fencefs takes the file for a lock file.
-//! - Another process, with O_CREAT|O_TRUNC, in all other cases: The open gets a separate value.
-//! - Another process, with no O_CREAT: The open gets the old value, or ENOENT if the key is new. But if the
-//!   staged file is empty and was created with O_EXCL, an open for writing behaves as if it had O_CREAT.
+//! - If another process uses O_CREAT without O_TRUNC, it shares the staged value of a new key. During an
+//!   overwrite, it gets the old value, which the first writer's close then replaces.
+//! - While the staged value is empty, any process that uses O_CREAT|O_TRUNC|O_RDWR shares it, because fencefs
+//!   takes the file for a lock file.
+//! - In all other cases, another process that uses O_CREAT|O_TRUNC gets a separate value.
+//! - Without O_CREAT, another process gets the old value, or ENOENT if the key is new. But if the staged file
+//!   is empty and was created with O_EXCL, an open for writing behaves as if it had O_CREAT.
 //!
 //! If several processes share a staged value, the first process that closes the file while it is not empty
 //! publishes the value, with the data written up to then.
@@ -48,6 +49,8 @@
 //!
 //! Opening a staged file needs the usual permissions, and fails with EACCES without them.
 //!
+//! # Pool files (docs/reference/writing.md)
+//!
 //! Some engines keep their whole cache in one large file, called a *pool*. fencefs takes a new file for a
 //! pool if the file is open for both reading and writing, and ftruncate or fallocate has given it a length of
 //! 1 MiB or more. Like any new file, a pool is hidden from other processes until it is closed or synced.
@@ -60,18 +63,23 @@
 //! daemon that does not run as root lacks this permission. Such a daemon lets the exclusive create of a
 //! pool's name succeed even if no unlink came first.
 //!
-//! Clients outside the daemon's PID namespace cannot be told apart. These rules are promised to them:
+//! # Clients outside the daemon's PID namespace (docs/reference/writing.md)
+//!
+//! The daemon [cannot tell such clients apart](../containers.md#without-the-hosts-pid-namespace), so these
+//! rules apply to them:
 //!
 //! - A new file is published at a rename, an fsync or its last close. Until then an open for reading fails with
 //!   ENOENT, even for the writer. But all such clients see its name, and can rename, change and unlink it.
 //! - A new file can be opened while it is empty, because lock files need that. The reader then sees it grow.
-//! - A rename of an open overwrite publishes the new content only after an fsync.
-//! - A writer's second open of an overwrite, as of `/dev/stdout`, counts as another process's. The content of
-//!   the descriptor that is closed last wins.
+//! - If a key is renamed while its overwrite is still open, the rename publishes the new content only after
+//!   an fsync.
+//! - If the writer of an overwrite opens the file again, for example as `/dev/stdout`, it counts as another
+//!   process. The content of the descriptor that is closed last wins.
 //! - An overwrite with O_TRUNC shares the old inode, so fstat shows the old length and misleads `dd conv=sparse`.
-//! - Without passthrough, such an overwrite waits up to 1 s for the old readers. A mapping then gets SIGBUS.
-//! - An overwrite with O_RDWR waits for them even with passthrough, and fails with EBUSY if one remains.
-//! - A killed writer's partial file is published, because FUSE reports its death as an ordinary close.
+//! - Without passthrough, such an overwrite waits up to 1 s for the readers of the old value. A reader that
+//!   has mapped the file then gets SIGBUS.
+//! - An overwrite with O_RDWR waits for those readers even with passthrough, and fails with EBUSY if one
+//!   remains.
 
 use super::Flags;
 use super::state::{Intent, Origin, Phase, Truncation, Write};

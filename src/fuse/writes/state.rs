@@ -1,9 +1,15 @@
 //! The state of one written file, and [`Write::step`], the only function that changes it. ARCHITECTURE.md has the diagram.
 //!
-//! # Promised behaviour
+//! The kernel closes the descriptors of a killed process like any others, so the requests do not show that
+//! the value is incomplete. But the closing thread still exists during its FLUSH, and its exit code in
+//! `/proc` names the signal. If the daemon finds a signal there, it does not publish the value.
 //!
-//! - The close of an empty file does not publish it, because a shell closes its own copy of a redirection
-//!   before the command writes.
+//! # When a value is published (docs/reference/writing.md)
+//!
+//! These rules refine the [events that publish a staged value](../semantics.md#when-a-value-is-published):
+//!
+//! - The close of an empty file does not publish it while another descriptor is open, because a shell closes
+//!   its own copy of a redirection before the command writes.
 //! - A rename does not publish an empty overwrite of an empty key, so that the file keeps its locks.
 //! - If several threads share the value, it is published when the last of those threads closes it.
 //! - fsync, fdatasync and a write with O_SYNC all count as a sync.
@@ -11,16 +17,20 @@
 //! An execve(2) counts as closing the descriptors that have the flag close-on-exec. An open with
 //! O_CREAT|O_RDONLY publishes an empty value immediately.
 //!
+//! # Errors at the close (docs/reference/writing.md)
+//!
 //! - A refused fallocate or ftruncate does not discard the staged value, unless the program then closes the
 //!   file while it is still empty.
 //! - A process that only inherited the descriptor also gets ENOSPC or EDQUOT from its close, if the value
 //!   cannot fit. So `cat big > key` fails under dash too, except with busybox's cat, which ignores the result
 //!   of its close. That close does not discard the value, which the opener can still shorten.
-//! - If a value is published only because its last descriptor was closed, no program receives any other error
-//!   of its publication. The daemon only logs that error.
+//! - If a value is published only because its last descriptor was closed, no program receives the errors of
+//!   its publication, except as in the preceding item. The daemon only logs them.
 //! - Once a value is published, the only step of the close that can still fail is a final sync to the disk.
 //!
-//! The partial value of a killed writer is published in these cases:
+//! # Killed writers (docs/reference/writing.md)
+//!
+//! The partial value of a [killed writer](../semantics.md#killed-writers) is published in these cases:
 //!
 //! - Another process has opened the file without O_TRUNC, as with a shared log or a lock file.
 //! - A process that inherited the descriptor writes to the file after the kill, and then closes it. Without
@@ -28,8 +38,7 @@
 //! - The file was created in the way that databases create a journal: with O_RDWR|O_CREAT, and without
 //!   O_TRUNC, O_EXCL or O_DIRECT. Such a file is visible as soon as the killed process's locks are released,
 //!   whether or not it was synced. So the next process that takes the lock finds the journal.
-//! - The file is the target of a shell redirection, and the signal was SIGTERM, SIGINT or SIGHUP. These
-//!   signals are the normal way to stop such a command.
+//! - The file is the target of a shell redirection, and the signal was SIGTERM, SIGINT or SIGHUP.
 //! - The killed process was a *bystander*, which only inherited the descriptor. For example, a writer forks a
 //!   helper, stops the helper with SIGTERM, and then closes the file itself.
 //!
@@ -43,8 +52,7 @@
 //! fencefs takes a file for the target of a shell redirection if the process that opened the file closed it
 //! while it was empty, and a program was executed afterwards.
 //!
-//! fencefs takes a killed process for a bystander, which only inherited the descriptor, in either of these
-//! cases:
+//! fencefs takes a killed process for a bystander in either of these cases:
 //!
 //! - The signal was SIGTERM, SIGINT or SIGHUP, and another process that holds the descriptor closes it
 //!   normally.
@@ -55,10 +63,6 @@
 //!
 //! If only an io_uring holds the file, and the killed writer has already been reaped, the daemon needs Linux
 //! 6.15 to learn of the signal.
-//!
-//! The kernel closes the descriptors of a killed process like any others, so the requests do not show that
-//! the value is incomplete. But the closing thread still exists during its FLUSH, and its exit code in
-//! `/proc` names the signal. If the daemon finds a signal there, it does not publish the value.
 
 use super::{EntryName, Flags};
 use crate::os::process::{Process, Program};

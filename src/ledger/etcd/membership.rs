@@ -7,18 +7,16 @@
 //! 2. A running daemon that finds its identity taken, as after a partition, takes a new identity too.
 //! 3. Under any identity, a store has acknowledged no more than its own disk has applied.
 //!
-//! # Promised behaviour
+//! # The stores of a fleet (docs/reference/removals.md)
 //!
-//! A copy keeps its values, except those that were removed since it was made, which it never serves.
+//! A [copy of a store](../removals.md#copies-and-moved-drives) keeps its values, except those that were
+//! removed since it was made, which it never serves.
 //!
-//! To learn whether the original runs, a start waits until the original renews its lease, or until the
-//! renewal is overdue. That is 18 s after the last renewal in a fleet of up to 400 hosts, and about 3 minutes
-//! with 10,000 hosts. So a drive that moves or a host that reboots right after a crash waits for the rest of
-//! that time, which a restart of etcd begins anew. A start does not wait after an unmount, at a reload, or
-//! when only the daemon has crashed.
+//! To learn whether the original runs, a store that starts waits until the original renews its lease in etcd,
+//! or until the renewal is overdue. A restart of etcd begins that wait anew.
 //!
-//! A daemon that has crashed still counts as running for about 20 seconds, or longer in a fleet with
-//! thousands of hosts.
+//! For `fencefs forget`, a daemon that has crashed still counts as running for about 20 seconds, or longer in
+//! a fleet with thousands of hosts.
 //!
 //! These rules have limits:
 //!
@@ -29,8 +27,8 @@
 //! - After a daemon of 0.5.0 or older has crashed, a newer one waits as if the drive had moved.
 //! - Releases up to 0.5.0 refuse a store that has taken a new ID.
 //!
-//! A host's name is its host name, or the value of `FENCEFS_NODE_NAME` in the daemon's environment. The Helm
-//! chart and the manifests set that variable to the name of the node.
+//! The name under which a host appears in the fleet is its host name, or the value of `FENCEFS_NODE_NAME` in
+//! the daemon's environment. The Helm chart and the manifests set that variable to the name of the node.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};

@@ -3,11 +3,13 @@
 //! A *misfit* is a declaration whose limits the store refuses because of what it holds. That tenant keeps its stored limits
 //! until the declared ones fit (`misfits.rs`), and the rest of the file is applied. Any other failure changes nothing.
 //!
-//! # Promised behaviour
+//! # The tenants file (docs/reference/capacity.md)
 //!
-//! The file may be up to 1 MiB long, and may declare up to 10,000 tenants.
+//! The [tenants file](../capacity.md#declaring-tenants) may be up to 1 MiB long, and may declare up to 10,000
+//! tenants.
 //!
-//! The limits that the tenants file declares for an existing tenant can be impossible to apply:
+//! The declared limits of an existing tenant [do not fit](../capacity.md#declared-limits-that-do-not-fit) in
+//! these cases:
 //!
 //! - The tenant's pinned and retained keys take more space than the declared quota.
 //! - The tenant never evicts, and holds more than the declared quota.
@@ -17,11 +19,9 @@
 //! A new tenant has no earlier limits to keep. If the store's quota has no room for a new tenant's reserve,
 //! the result depends on the command:
 //!
-//! - A reload or a `mount --take-over` is refused, and the mount goes on as it was.
+//! - A reload or a `mount --take-over` is refused, and the mount goes on as it was. The reload exits with 1,
+//!   whereas other problems with the file give 2.
 //! - A new mount creates the tenant, but gives it only its quota and its time to live as limits.
-//!
-//! One problem with a tenants file gives the exit code 1 instead of 2: at a reload, the file declares a new
-//! tenant whose reserve does not fit in the store's quota.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -2,12 +2,13 @@
 //! subvolume. Only a refused call tells that such a quota is reached, so the store then frees a part of what it
 //! holds, and repeats the call.
 //!
-//! # Promised behaviour
+//! # Quotas of the filesystem (docs/reference/capacity.md)
 //!
-//! A project quota shows in the free space, so the rules of a full disk apply to it.
+//! A project quota on the store's filesystem shows in the free space, so the rules of a
+//! [full disk](../capacity.md#when-the-disk-is-full) apply to it.
 //!
-//! When another quota refuses a write, fencefs evicts 5 % of the data, up to 128 MiB, and repeats the write.
-//! It stays at that size for ten minutes, and then grows again.
+//! When the quota of a user, a group or a btrfs subvolume refuses a write, fencefs evicts 5 % of the data, up
+//! to 128 MiB, and repeats the write. The store stays at that size for ten minutes, and then grows again.
 //!
 //! - For a user's quota, fencefs evicts only from the tenants whose directories have the same owner as the
 //!   writer's tenant.

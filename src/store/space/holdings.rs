@@ -4,9 +4,10 @@
 //! deleted ones that are still open, which cannot: their tenant's new values are refused instead. While there is room,
 //! nobody is refused, whatever its quota.
 //!
-//! # Promised behaviour
+//! # Room for open files (docs/reference/capacity.md)
 //!
-//! When room runs short, these shortages are handled in order:
+//! When room for the tenants' [open files](../capacity.md#writes-in-progress) runs short, fencefs handles
+//! these shortages in order:
 //!
 //! - The open files of all tenants together exceed the store's quota. Each tenant whose open files exceed its
 //!   own quota gets ENOSPC.

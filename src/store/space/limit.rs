@@ -2,20 +2,15 @@
 //!
 //! The disk is treated as one more quota. Its size is what the store holds there, plus the free space, less the floor.
 //!
-//! # Promised behaviour
+//! # The disk (docs/reference/capacity.md)
 //!
-//! Besides the floor, fencefs keeps 2 % of the filesystem's inodes free, but at most 10,000 inodes.
-//!
-//! - `--size` in percent is a share of the filesystem that holds the store. When that filesystem grows or
-//!   shrinks by more than 1 %, the quota is adjusted to the new size.
+//! - If `--size` is a percentage, and the store's filesystem grows or shrinks by more than 1 %, the quota is
+//!   adjusted to the new size.
 //! - On btrfs, `fencefs status --check` can report a few values whose size was counted too small.
 //!
-//! While the disk has room, a store also holds this data, which does not count against the quota:
-//!
-//! - The store has its own directories, and a database of removal requests. On ext4 they take about 1 MiB per
-//!   tenant. In a store of the older format 1 they take up to 257 MiB per tenant.
-//! - Programs can write more data between two of the daemon's checks of file sizes. That is at most 512 MiB,
-//!   provided that the daemon gets a CPU within 100 ms.
+//! While the disk has room, programs can write beyond the quota between two of the daemon's
+//! [checks of file sizes](#discarded-values). The excess is at most 512 MiB, provided that the daemon gets a
+//! CPU within 100 ms.
 
 use std::sync::atomic::Ordering;
 

@@ -1,25 +1,26 @@
 //! How much a tenant may pin.
 //!
-//! # Promised behaviour
+//! # Pins and retentions (docs/reference/capacity.md)
 //!
-//! Pinning a key fails with EDQUOT if that would exceed the limit, and so does growing a pinned key. But the
-//! daemon cannot refuse a write that uses passthrough. If such a write grows a pinned key beyond the limit,
-//! the key loses its pin, and close(2) returns EDQUOT.
+//! Growing a pinned key fails with EDQUOT if that would exceed the [limit on pins](../capacity.md#pins). But
+//! the daemon cannot refuse a write that uses passthrough. If such a write grows a pinned key beyond the
+//! limit, the key loses its pin, and close(2) returns EDQUOT.
 //!
-//! A retention is a pin with a deadline:
+//! These rules apply to [retentions](../capacity.md#retentions):
 //!
 //! - If you pin a retained key without a deadline, the permanent pin replaces the retention. If you retain a
 //!   key that has a permanent pin, the permanent pin stays.
 //! - The deadline is measured by the wall clock, and is rounded up to a whole second. The latest possible
 //!   deadline is in February 2106.
 //! - If the key's time to live has run out by the deadline, the key expires as soon as the retention ends.
-//! - A key keeps its retention when it is renamed, and when it is overwritten with O_TRUNC. A file that is
-//!   renamed over a retained key does not inherit the retention.
+//! - A key keeps its retention when it is renamed.
 //! - After a power loss the newest retentions may be missing, just as the newest values may be missing.
 //!
-//! Each retention takes about 75 bytes of the daemon's memory, and keys without a retention take no extra
-//! memory. On ext4, storing the deadline can take one more block of the disk. It takes no extra block if the
-//! key already has a block for its attributes, or if the filesystem was made with `mkfs.ext4 -I 512`.
+//! Keys without a retention take no memory for it. On ext4, storing a retention's deadline can take one more
+//! block of the disk. It takes no extra block if the key already has a block for its attributes, or if the
+//! filesystem was made with `mkfs.ext4 -I 512`.
+//!
+//! # The limits on retentions (docs/reference/capacity.md)
 //!
 //! Retained bytes count as pinned bytes, even in files that root owns. fencefs refuses a retention with
 //! EDQUOT if the tenant's pinned and retained bytes together would then exceed any of these three limits:
@@ -41,13 +42,16 @@
 //! 3. It takes 90 % of the remaining keys, and subtracts the keys that other tenants have retained.
 //! 4. The tenant may retain half of the result.
 //!
-//! So if `--low-watermark` is below 95, the limits on retentions use the watermark minus five percentage
+//! If retained keys could fill the store up to `--low-watermark`, background eviction would delete every new
+//! value. So if that watermark is below 95, the limits on retentions use the watermark minus five percentage
 //! points in place of 90 %.
 //!
 //! If `--low-watermark` is below 55, the same reduced percentage also replaces the limit of half the tenant's
 //! quota.
 //!
-//! Writing a value never fails because of a retention.
+//! # Writes beside retained keys (docs/reference/capacity.md)
+//!
+//! These rules keep a retention from making a write fail:
 //!
 //! - If a new value inherits a retention or asks for one, and the tenant has reached its limit on retentions,
 //!   fencefs stores the value without a retention.

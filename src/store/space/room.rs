@@ -4,10 +4,10 @@
 //! chooses among all keys that no reserve protects. If a publication still lacks room, it takes the place of keys in its
 //! own tenant's reserve, and last of all empty directories are removed.
 //!
-//! # Promised behaviour
+//! # Eviction (docs/reference/capacity.md)
 //!
-//! If other values that are being closed at the same moment have taken the room, a close first waits for
-//! them, for about two seconds at most.
+//! If a close lacks room because other values are being closed at the same moment, it first waits for them,
+//! for about two seconds at most.
 //!
 //! The daemon tells the kernel of an eviction in the background. So stat(2) can still find an evicted key for
 //! a moment, but the key can no longer be opened.
@@ -16,25 +16,20 @@
 //! A close that needs room fails after it has met 64 such keys.
 //!
 //! If a write could fit only by evicting pinned keys or another tenant's reserve, the write fails with
-//! ENOSPC. It evicts nothing.
+//! ENOSPC.
+//!
+//! # Reserves (docs/reference/capacity.md)
 //!
 //! If the other tenants have filled the store with keys that cannot be evicted, fencefs still accepts a write
-//! within a reserve, and the store then holds more than its quota.
+//! within a [reserve](../capacity.md#reserves), and the store then holds more than its quota.
 //!
 //! - If the disk has less room than `--size`, a tenant without a quota can fill the disk with values that it
 //!   keeps open. A write within another tenant's reserve then has to evict keys of that same reserve.
-//! - `--max-keys` and the disk's inodes must be enough for the keys of all reserves, because fencefs does not
-//!   evict those keys to make room for another tenant.
-//! - The reserves can add up to more than the store's quota. That happens if you mount with a smaller
-//!   `--size`, or if `--size` is a percentage and the disk has shrunk. fencefs then uses the sum of the
-//!   reserves as the store's quota until you lower the reserves, and says so in the log.
 //! - A reserve is measured in bytes, so it does not protect an unlimited number of empty keys. Empty keys
-//!   beyond the tenant's share of keys can be evicted.
+//!   beyond the tenant's share of keys can be evicted. That share follows the tenant's quota: a tenth of the
+//!   store's quota gives a tenth of `--max-keys`, or of the inodes.
 //! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
-//!
-//! A tenant's share of keys follows its quota: a tenth of the store's quota gives a tenth of `--max-keys`, or
-//! of the inodes.
 
 use std::time::Instant;
 

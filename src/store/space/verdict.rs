@@ -1,6 +1,6 @@
 //! Decides whether a file that is being written may go on growing. `growth.rs` and the write watch gather the facts, and act.
 //!
-//! # Promised behaviour
+//! # Values that grow in place (docs/reference/capacity.md)
 //!
 //! When a program extends an existing value in place, the added bytes count as a write in progress. They
 //! become used space when the file is closed, or when it has not grown for a second.
@@ -11,7 +11,7 @@
 //! - If an unpinned value grows larger than its tenant's quota, fencefs evicts that key at its last close,
 //!   with the error EDQUOT.
 //!
-//! On a disk that is nearly full, these rules apply:
+//! # A nearly full disk (docs/reference/capacity.md)
 //!
 //! - The daemon cannot see whether a passthrough write has failed. So it discards a value that is being
 //!   written by passthrough if free space falls below 2.5 % of the filesystem or 128 MiB, whichever is less.
