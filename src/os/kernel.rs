@@ -7,7 +7,7 @@
 //!
 //! Without file handles, name_to_handle_at(2) fails with EOPNOTSUPP, and virtiofsd uses file descriptors
 //! instead.
-//! Before Linux 6.9, or if fencefs 0.4.0 or older made the mount, programs do get file handles.
+//! Before Linux 6.9, programs do get file handles.
 //! Such a handle fails with ESTALE once the kernel has dropped the file's inode from its cache.
 //!
 //! The test on arm64 covers the engines' file operations with passthrough, before and after a crash of the

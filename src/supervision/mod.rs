@@ -19,12 +19,8 @@
 //! - A request waited for longer than the sysctl `fs.fuse.default_request_timeout` or
 //!   `fs.fuse.max_request_timeout` allows.
 //!   Both timeouts are off by default.
-//! - The supervisor is of version 0.4.0 or older, and has already replaced the daemon 127 times, in reloads
-//!   or after crashes.
-//!   fencefs refuses reloads shortly before that limit is reached.
 //!
-//! A newer supervisor can replace the daemon any number of times.
-//! But after 127 replacements, it can no longer pass the mount back to a daemon of version 0.4.0 or older.
+//! The supervisor can replace the daemon any number of times.
 //!
 //! If daemons die several times in a row, the supervisor pauses before each restart, for up to 10 seconds.
 //! Send SIGUSR1 to the supervisor to end the pause.

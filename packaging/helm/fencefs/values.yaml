@@ -4,7 +4,6 @@ image:
   # The registry that holds the images fencefs and fencefs-csi, including any path before the images' names.
   registry: ""
   # The tag of both images. The default is the chart's version.
-  # Images of 0.5.0 work under any tag. They ignore maxWait and minFreeInodes, and lack IPv6 and the binder.
   tag: ""
   # The digest of the image fencefs, as sha256:HEX. It overrides the tag, so change it at each upgrade.
   daemonDigest: ""
@@ -49,7 +48,7 @@ seLinuxOptions: {}
 # The directory that kubelet uses on each node.
 kubeletDir: /var/lib/kubelet
 # If sharedOnly is true, there are only shared claims and inline volumes, and nodes may only read from the API.
-# The chart refuses it while a claim exists that belongs to one node. It needs images newer than 0.5.0.
+# The chart refuses it while a claim exists that belongs to one node.
 sharedOnly: false
 
 rollout:
@@ -91,7 +90,7 @@ daemon:
   # There are no limits, because every pod that opens a cached file waits for the daemon.
   resources:
     requests: {cpu: 250m, memory: 4Gi}
-  # Requests of the daemon's own pod. Set `cpu` only if the container cpu-weight warns, or with images of 0.5.0.
+  # Requests of the daemon's own pod. Set `cpu` only if the container cpu-weight warns.
   # An upgrade preempts another pod on each node that has less than these requests left.
   ownRequests: {}
   # How long calls wait while the store is being opened, after a crash or in an upgrade (--max-wait).

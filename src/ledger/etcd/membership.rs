@@ -18,15 +18,6 @@
 //! For `fencefs forget`, a daemon that has crashed still counts as running for about 20 seconds, or longer in
 //! a fleet with thousands of hosts.
 //!
-//! These rules have limits:
-//!
-//! - A copy that runs 0.5.0 or older always takes the ID. A newer original takes a new ID at its next poll,
-//!   and a removal can complete without it until then.
-//! - An original that runs 0.5.0 or older and loses its ID keeps serving, and misses all later removals. Its
-//!   status shows the coordinator as `stale`.
-//! - After a daemon of 0.5.0 or older has crashed, a newer one waits as if the drive had moved.
-//! - Releases up to 0.5.0 refuse a store that has taken a new ID.
-//!
 //! The name under which a host appears in the fleet is its host name, or the value of `FENCEFS_NODE_NAME` in
 //! the daemon's environment. The Helm chart and the manifests set that variable to the name of the node.
 

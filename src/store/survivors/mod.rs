@@ -22,18 +22,13 @@
 //!
 //! There are these exceptions:
 //!
-//! - The daemon cannot revoke a file that was opened through an earlier mount, or under version 0.4.0 or
-//!   older, or for an in-place edit just before a crash.
+//! - The daemon cannot revoke a file that was opened through an earlier mount, or for an in-place edit
+//!   just before a crash.
 //!   If a reload had to scan all stored files, the daemon cannot revoke completed files that were open during
 //!   that reload either.
 //! - On ext4, writes to a file that cannot be revoked still fail.
 //!   On XFS and btrfs, the file can grow until you restart the program that writes it.
 //!   The file keeps its disk space until it is closed, and `last_error` in the status reports the problem.
-//! - A daemon of version 0.4.0 or older leaves no list of its open files.
-//!   After a reload from such a version, the new daemon finds only the existing files that are being edited
-//!   in place.
-//!   New files that are still being written count for no tenant, and can fill the disk.
-//!   The log names the programs that write them, and you should restart those programs.
 //! - The next daemon does not find a deleted file that was opened just before a crash.
 //!   In this list, *just before* means up to two seconds before, or longer if tens of thousands of files are
 //!   open.
