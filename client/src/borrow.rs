@@ -32,9 +32,9 @@
 //!   every borrower must check the length and times after a read, and read by the value's path if they have
 //!   changed.
 //! - A deleted value counts for its tenant until its descriptor is closed, also after a reload or a crash.
-//!   After a removal, that may begin only once no removal has files left. It is not counted if it was
-//!   quarantined, was deleted in the last seconds before a crash, or if the daemon ended while a removal was
-//!   deleting files.
+//!   After a removal, the daemon may begin to count it only once all removals have deleted their files. The
+//!   value is not counted if it was quarantined, was deleted in the last seconds before a crash, or if the
+//!   daemon ended while a removal was deleting files.
 //! - Before the daemon ends, it makes one system call for each removed record that may still be held.
 //! - A holder's fsync(2) takes the kernel's only report of a write error, so the library never syncs a lent
 //!   descriptor.

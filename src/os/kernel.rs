@@ -2,8 +2,7 @@
 //!
 //! # Kernels and architectures (docs/reference/operations.md)
 //!
-//! fencefs needs Linux 5.6 or newer, because it uses openat2(2).
-//! It refuses to mount on a kernel without that system call.
+//! fencefs refuses to mount on a kernel without openat2(2), which came with Linux 5.6.
 //!
 //! Without file handles, name_to_handle_at(2) fails with EOPNOTSUPP, and virtiofsd uses file descriptors
 //! instead.

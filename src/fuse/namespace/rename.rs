@@ -2,8 +2,6 @@
 //!
 //! # Renaming a file (docs/reference/files.md)
 //!
-//! Renaming a directory over a key that is being written fails with ENOTDIR.
-//!
 //! Renaming a file to a longer key can take one more block of the disk, so a rename can cause evictions.
 //!
 //! - If another process is overwriting the key during the rename, that process's new value follows the key to
@@ -36,6 +34,7 @@
 //!
 //! In these cases a directory rename fails and changes nothing:
 //!
+//! - ENOTDIR: The new name is a key that is being written.
 //! - ENAMETOOLONG: A key below the directory would become too long.
 //! - EDQUOT: The new path is longer, and a tenant that never evicts has too little quota left for the longer
 //!   keys.

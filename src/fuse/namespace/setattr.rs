@@ -5,8 +5,8 @@
 //!
 //! # Length, owner, mode and times (docs/reference/files.md)
 //!
-//! Opening a file for writing and writing nothing changes only `st_ctime`. An open with O_RDONLY|O_TRUNC
-//! empties the value in place.
+//! Opening a value for an in-place edit and writing nothing changes only `st_ctime`. An open with
+//! O_RDONLY|O_TRUNC empties the value in place.
 //!
 //! truncate, utimens, chmod, chown and setxattr take effect immediately. If the calling process is writing a
 //! staged value under the name that it gives, these calls apply to the staged value. A change of the mode,

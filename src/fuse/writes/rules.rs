@@ -7,8 +7,8 @@
 //! - A process that has opened it, which can also read it.
 //! - A command that the writer or its child started with the file's name as an argument, if the file was
 //!   created with O_EXCL. `cat tmp123` and `--file=tmp123` count, but `-ftmp123` does not. The command can
-//!   read the file, and its readdir finds the file after a stat. Other children do not find the file, since
-//!   they may be workers that must not read half a value.
+//!   read the file, and its readdir finds the file after a stat. Other children cannot read it, since they
+//!   may be workers that must not read half a value.
 //! - Any process, while the file is empty, if it was created with O_EXCL or the mount has an on-access
 //!   [virus scanner](operations.md#virus-scanners). An open for reading fails with ENOENT.
 //!

@@ -39,6 +39,8 @@
 //!   O_TRUNC, O_EXCL or O_DIRECT. Such a file is visible as soon as the killed process's locks are released,
 //!   whether or not it was synced. So the next process that takes the lock finds the journal.
 //! - The file is the target of a shell redirection, and the signal was SIGTERM, SIGINT or SIGHUP.
+//! - The writer ran [outside the daemon's PID namespace](#clients-outside-the-daemons-pid-namespace), where
+//!   its death looks like an ordinary close.
 //! - The killed process was a *bystander*, which only inherited the descriptor. For example, a writer forks a
 //!   helper, stops the helper with SIGTERM, and then closes the file itself.
 //!
@@ -46,8 +48,8 @@
 //! the file, unpublished, for as long as another process has it open. If another writer closes the file while
 //! it is still empty, the empty file is published.
 //!
-//! fencefs publishes the partial value of a killed process only on clear evidence. If the evidence is
-//! unclear, it discards the value.
+//! When the daemon knows of the kill, it publishes the partial value only on clear evidence of such a case.
+//! If the evidence is unclear, it discards the value.
 //!
 //! fencefs takes a file for the target of a shell redirection if the process that opened the file closed it
 //! while it was empty, and a program was executed afterwards.

@@ -2,7 +2,7 @@
 //!
 //! # Disk failures (docs/reference/operations.md)
 //!
-//! The daemon tests the disk by writing a block every 10 seconds, and also at once after an I/O error.
+//! The daemon tests the disk by writing a block, and repeats the test at once after an I/O error.
 //! The log reports a failure once.
 //! While the disk hangs, the daemon serves the calls that do not need it, as long as no more than 64 programs
 //! are blocked.

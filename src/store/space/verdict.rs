@@ -21,7 +21,7 @@
 //!   fallocate.
 //! - Writing a value evicts about as many bytes as the value has. Background eviction frees the rest of the
 //!   missing space, and leaves the tenants' reserves alone.
-//! - Truncating a file also works on a full disk, with two exceptions. It can fail if the value must first be
+//! - Truncating a file works even on a full disk, with two exceptions. It can fail if the value must first be
 //!   copied from an attached Mooncake directory, or if the file needs a new block for its attributes.
 
 use super::holdings::{Holdings, Shortage};
