@@ -205,8 +205,9 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
         }
         Some(libc::EROFS) => {
             let sentence = format!(
-                "the mount at {at} is read-only and accepts no commands (mount -o remount,rw {word} changes \
-                 that; fencefs status {word} still works)"
+                "the mount at {at} is read-only and accepts no commands (fencefs status {word} still works; \
+                 mount it again for writing, or run mount -o remount,rw {word} if fencefs is installed \
+                 from a package)"
             );
             Error::os(sentence, error)
         }
