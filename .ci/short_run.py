@@ -13,6 +13,8 @@ MODULES = (
     *("config::", "control::", "format::", "fuse::", "key::", "ledger::tests::", "os::", "store::"),
     *("files::publish::", "quickstart::", "readme::", "space::eviction::"),
 )
+# The simulation needs optimisation, and the programs that make XFS and btrfs.
+SIMULATION = "store::tests::simulation::"
 # A test that a matrix names is in the short run although it is slow, if it takes less than this.
 MATRIX_SECONDS = 15
 
@@ -31,6 +33,6 @@ def matrix_rows() -> list[set[str]]:
 
 def choose(names: Iterable[str]) -> set[str]:
     slow = slow_tests()
-    of_modules = {name for name in names if name.startswith(MODULES) and name not in slow}
+    of_modules = {name for name in names if name.startswith(MODULES) and not name.startswith(SIMULATION)}
     of_matrices = {name for row in matrix_rows() for name in row if slow.get(name, 0) < MATRIX_SECONDS}
-    return of_modules | of_matrices
+    return of_modules.difference(slow) | of_matrices
