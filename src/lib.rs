@@ -1,6 +1,54 @@
 //! fencefs: a filesystem for KV-cache tiers over a managed store.
 //!
-//! Layers; a module imports only from those below it (`tidy` keeps this):
+//! This example puts a value into a store, gets it, and clears its tenant:
+//!
+//! ```
+//! use std::io::Write;
+//!
+//! use fencefs::config::{Coordinator, StoreSettings};
+//! use fencefs::control::removals::Removals;
+//! use fencefs::key::{RecordKind, Tenant};
+//! use fencefs::ledger::{RequestName, RequestState};
+//! use fencefs::scope::{Mode, Scope};
+//! use fencefs::store::Owner;
+//!
+//! let directory = tempfile::tempdir()?;
+//! let settings = StoreSettings::default();
+//! let removals = Removals::open(directory.path(), &settings, &Coordinator::Local, &mut |_, _| {})?;
+//! let store = removals.store();
+//! let tenant = Tenant::default_tenant();
+//! let top = store.tenant_node(&tenant)?;
+//!
+//! // A put stages the value, and nobody finds it before it is published.
+//! let uid = rustix::process::geteuid().as_raw();
+//! let gid = rustix::process::getegid().as_raw();
+//! let mut staged = store.stage(top, b"key", RecordKind::File, Owner { mode: 0o600, uid, gid })?;
+//! staged.file().as_ref().write_all(b"hello")?;
+//! assert_eq!(store.child(top, b"key"), None);
+//! store.publish(&mut staged, false)?;
+//!
+//! // A get can miss at either step, since the key may be evicted at any time.
+//! let key = store.child(top, b"key").ok_or("a miss")?;
+//! let value = store.open_value(key, None)?.ok_or("a miss")?;
+//! assert_eq!(std::io::read_to_string(value.file)?, "hello");
+//!
+//! // A removal hides the keys at once, and is complete when their files are deleted.
+//! let outcomes = removals.outcomes();
+//! removals.submit(&Scope::Tenant(tenant), Mode::Physical, None)?;
+//! assert_eq!(store.child(top, b"key"), None);
+//! let ended = RequestName::Generation(outcomes.recv()?);
+//! assert_eq!(removals.request(&ended)?.state, RequestState::Complete);
+//! removals.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! Only one process can have a store open, and these calls check no permissions. So use the mount instead if
+//! several processes or users share the cache, if an engine expects a directory, or if an operator needs the
+//! command `fencefs`.
+//!
+//! # Layers
+//!
+//! A module imports only from the layers below its own, which `tidy` checks.
 //!
 //! | layer | modules | idea |
 //! |---|---|---|

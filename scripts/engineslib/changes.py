@@ -93,7 +93,7 @@ CHANGES = {
     "Another `--load-format`": Change(Start({"load_format": "safetensors"})),
     "Another model, at another path": Change(Start({"model": OTHER_MODEL})),
     "One tensor of the model, at the same path": Change(edit=_negate("model.layers.0.self_attn.v_proj.weight", slice(None))),
-    "Only those rows of a tensor that lie between the samples": Change(edit=_negate("model.embed_tokens.weight", slice(0, None, 8))),
+    "A part of a tensor that the adapter does not sample": Change(edit=_negate("model.embed_tokens.weight", slice(0, None, 8))),
     "An override of the model's configuration": Change(Start({"overrides": {"rms_norm_eps": 1.0}})),
     "An update in place": Change(Start(update=_update_as_in_manual)),
     "An update by `update_config` and then `reload_weights`": Change(Start(update=_update_by_config), columns=("vLLM", "LMCache")),
