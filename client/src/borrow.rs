@@ -10,12 +10,13 @@
 //! descriptor nor the socket that carries it keeps the mount busy. The library opens paths instead with a
 //! daemon that is too old to lend, and during a reload.
 //!
-//! The daemon lends through an idmapped mount of the store, on which leases must work. That needs a kernel
-//! fix of March 2023, and on tmpfs Linux 6.3.
+//! The daemon lends through an idmapped mount of the store, in which the records have no owner. The kernel
+//! must refuse file leases (`F_SETLEASE`) there, since a borrower's lease would make the daemon's own opens
+//! fail. That needs a kernel fix of March 2023, and on tmpfs Linux 6.3.
 //!
-//! It does not lend to a process outside its PID namespace, or to one that has `CAP_DAC_READ_SEARCH` or
-//! `CAP_LEASE` but not `CAP_SYS_ADMIN`. It checks only the process that asks, which can pass the descriptor
-//! on.
+//! The daemon does not lend to a process outside its PID namespace, or to one that has `CAP_DAC_READ_SEARCH`
+//! or `CAP_LEASE` but not `CAP_SYS_ADMIN`. It checks only the process that asks, which can pass the
+//! descriptor on.
 //!
 //! It does not lend these values:
 //!
@@ -29,8 +30,8 @@
 //! Even root in a container cannot change, link or lease a lent record. These limits remain:
 //!
 //! - A descriptor sees edits in place, and zeros if the daemon truncates a record that outgrew its quota. So
-//!   every borrower must check the length and times after a read, and read by the value's path if they have
-//!   changed.
+//!   every borrower must check the length and times after a read. The library does that, and reads by the
+//!   value's path if the length has changed, or if the record was written after its deletion.
 //! - A deleted value counts for its tenant until its descriptor is closed, also after a reload or a crash.
 //!   After a removal, the daemon may begin to count it only once all removals have deleted their files. The
 //!   value is not counted if it was quarantined, was deleted in the last seconds before a crash, or if the
@@ -39,9 +40,9 @@
 //! - A holder's fsync(2) takes the kernel's only report of a write error, so the library never syncs a lent
 //!   descriptor.
 //! - A reader that delays its own page faults holds the record's lock, and so delays its eviction.
-//! - After each reload, a tenant can leave 512 descriptors and 256 sockets unread. They count against the
-//!   limit on open files of any root process that sends descriptors without `CAP_SYS_ADMIN` or
-//!   `CAP_SYS_RESOURCE`.
+//! - After each reload, a tenant's programs can leave 512 descriptors and 256 sockets unread that the daemon
+//!   has sent to them. They count against the limit on open files of any root process that sends descriptors
+//!   without `CAP_SYS_ADMIN` or `CAP_SYS_RESOURCE`.
 
 use std::fs::File;
 use std::io::{ErrorKind, IoSliceMut, Result};

@@ -6,7 +6,8 @@
 //!
 //! - A container that is stopping gets 2 s to release the mount, or `--timeout` if that is longer.
 //! - Programs that read the event feed get 2 s to close it.
-//! - The helper process of an earlier command that timed out gets `--timeout` to exit, or 30 s by default.
+//! - The helper process (`fencefs relay`) of an earlier command that timed out gets `--timeout` to exit, or
+//!   30 s by default.
 //! - The daemon gets `--timeout` to close the store. By default, the command waits until the daemon has made
 //!   no progress for 30 s.
 //!

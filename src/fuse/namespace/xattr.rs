@@ -10,10 +10,10 @@
 //! - Only a process that is writing a file can set its `user.fencefs.epoch`. Others get EPERM.
 //! - Setting `user.fencefs.pin` to anything but 0 or 1 fails with EINVAL. It reads as 0 for a key that is
 //!   retained but has no permanent pin.
-//! - `user.fencefs.retain` takes a decimal number. Setting it to 0, or removing it, ends the retention.
-//!   Reading it fails with ENODATA if the key is not retained.
-//! - `user.fencefs.ttl` takes a decimal number. Reading it gives the number that was set, not the time that
-//!   is left.
+//! - `user.fencefs.retain` takes a decimal number of seconds. Setting it to 0, or removing it, ends the
+//!   retention. Reading it fails with ENODATA if the key is not retained.
+//! - `user.fencefs.ttl` takes a decimal number of seconds. Reading it gives the number that was set, not the
+//!   time that is left.
 //! - Setting any other `user.fencefs.*` attribute of a key fails with EPERM.
 //! - Other `user.*` attributes and POSIX ACLs are stored as on ext4. On the root of the mount and on a
 //!   tenant's directory they fail with EOPNOTSUPP.

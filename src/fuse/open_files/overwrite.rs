@@ -27,8 +27,10 @@
 //!
 //! # Two values on one inode (docs/reference/writing.md)
 //!
-//! An overwrite normally gives the new value its own inode. In three cases, it shares one inode with the
-//! key's other value until the close:
+//! An overwrite normally gives the new value its own inode. It does not if the writer is
+//! [outside the daemon's PID namespace](#clients-outside-the-daemons-pid-namespace), or in the first
+//! [race](#overwrites) above. In three more cases, the new value shares one inode until the close with the
+//! *other value*, which is the key's current value or that of another writer:
 //!
 //! - Empty key: The key's current value is empty.
 //! - New key: Another process has created the key, and has not written to it yet.

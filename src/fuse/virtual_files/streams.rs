@@ -25,17 +25,18 @@
 //! - A fresh open by a user who has written nothing reads the status object. The daemon keeps the latest
 //!   replies for the 1,024 most recent combinations of user and control file.
 //! - A user never sees the replies to another user's commands.
-//! - If the daemon still owes a reply, a read blocks. It fails with EINTR after each second, so that the
-//!   reading program can be stopped. Repeat the read to keep waiting. With O_NONBLOCK, the read fails with
-//!   EAGAIN instead of blocking.
+//! - If the daemon still owes the reply that reports a removal's result, a read blocks. It fails with EINTR
+//!   after each second, so that the reading program can be stopped. Repeat the read to keep waiting. With
+//!   O_NONBLOCK, the read fails with EAGAIN instead of blocking.
 //! - If all replies have been read and the daemon owes no more, a read returns end of file.
 //! - poll(2) reports the file as readable while a reply is waiting to be read.
 //! - The daemon drops unread replies once they add up to more than 128 KiB.
 //!
-//! A line without a newline runs when its writer reads or polls the file, or closes the file that it has
-//! opened. If such a line fails, the read(2) or close(2) that made it run returns the error. If a signal
-//! kills the writer before the line is whole, the daemon drops the line without running it. The daemon logs a
-//! warning if a close runs a line that fails.
+//! A line without a newline runs when its writer reads or polls the file, or when the process that opened the
+//! file closes it. If such a line fails, the read(2) or close(2) that made it run returns the error, but a
+//! poll(2) does not. A line that is still left runs after the file's last close, which cannot return its
+//! error. If a signal kills the writer before the line is whole, the daemon drops the line without running
+//! it. The daemon logs a warning if a close runs a line that fails.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;

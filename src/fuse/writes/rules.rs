@@ -22,9 +22,8 @@
 //!   [pool](#pool-files).
 //! - If the process that staged the value opens the key for writing, it shares the staged value, except as in
 //!   the next item.
-//! - Another thread of that process can get a separate value by opening the key with O_TRUNC once the value
-//!   has data. During an overwrite it always does. For a new key, it does if both opens use O_WRONLY and
-//!   neither uses O_EXCL.
+//! - Once the value has data, another thread of that process that opens the key with O_TRUNC gets a separate
+//!   value. For a new key, that holds only if both opens use O_WRONLY and neither uses O_EXCL.
 //! - If another process uses O_CREAT without O_TRUNC, it shares the staged value of a new key. During an
 //!   overwrite, it gets the old value, which the first writer's close then replaces.
 //! - While the staged value is empty, any process that uses O_CREAT|O_TRUNC|O_RDWR shares it, because fencefs
@@ -73,8 +72,8 @@
 //! - A new file can be opened while it is empty, because lock files need that. The reader then sees it grow.
 //! - If a key is renamed while its overwrite is still open, the rename publishes the new content only after
 //!   an fsync.
-//! - If the writer of an overwrite opens the file again, for example as `/dev/stdout`, it counts as another
-//!   process. The content of the descriptor that is closed last wins.
+//! - If the writer of an overwrite opens the file again, for example as `/dev/stdout`, that open counts as
+//!   another process's. The content of the descriptor that is closed last wins.
 //! - An overwrite with O_TRUNC shares the old inode, so fstat shows the old length and misleads `dd conv=sparse`.
 //! - Without passthrough, such an overwrite waits up to 1 s for the readers of the old value. A reader that
 //!   has mapped the file then gets SIGBUS.

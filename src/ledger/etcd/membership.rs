@@ -15,8 +15,8 @@
 //! To learn whether the original runs, a store that starts waits until the original renews its lease in etcd,
 //! or until the renewal is overdue. A restart of etcd begins that wait anew.
 //!
-//! For `fencefs forget`, a daemon that has crashed still counts as running for about 20 seconds, or longer in
-//! a fleet with thousands of hosts.
+//! When you [retire a store](../removals.md#retiring-a-host), a daemon that has crashed still counts as
+//! running for about 20 seconds, or longer in a fleet with thousands of hosts.
 //!
 //! The name under which a host appears in the fleet is its host name, or the value of `FENCEFS_NODE_NAME` in
 //! the daemon's environment. The Helm chart and the manifests set that variable to the name of the node.

@@ -8,9 +8,9 @@
 //!   adjusted to the new size.
 //! - On btrfs, `fencefs status --check` can report a few values whose size was counted too small.
 //!
-//! While the disk has room, programs can write more than the limits allow between two of the daemon's
-//! [checks of file sizes](#discarded-values). The excess is at most 512 MiB, provided that the daemon gets a
-//! CPU within 100 ms.
+//! While the disk has room, programs can write data that does not yet count against the quota between two of
+//! the daemon's [checks of file sizes](#discarded-values). That data is at most 512 MiB, provided that the
+//! daemon gets a CPU within 100 ms.
 
 use std::sync::atomic::Ordering;
 

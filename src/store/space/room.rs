@@ -27,7 +27,8 @@
 //!   keeps open. A write within another tenant's reserve then has to evict keys of that same reserve.
 //! - A reserve is measured in bytes, so it does not protect an unlimited number of empty keys. Empty keys
 //!   beyond the tenant's share of keys can be evicted. That share follows the tenant's quota: a tenth of the
-//!   store's quota gives a tenth of `--max-keys`, or of the inodes.
+//!   store's quota gives a tenth of `--max-keys`, or of the inodes. The share is at least 64 keys, or a
+//!   quarter of that limit if that is less.
 //! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
 
