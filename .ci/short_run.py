@@ -15,7 +15,7 @@ MODULES = (
 )
 # The simulation needs optimisation, and the programs that make XFS and btrfs.
 SIMULATION = "store::tests::simulation::"
-# A test that a matrix names is in the short run although it is slow, if it takes less than this.
+# A test that a matrix names is in the short run although it is slow, if the list gives it less than this.
 MATRIX_SECONDS = 15
 
 

@@ -60,7 +60,7 @@ update_package_lists() {
 install_packages() {
     [ $# -gt 0 ] || return 0
     if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null 2>&1; then
-        echo "missing, install by hand (needs root): $*"
+        echo "Install these packages of Debian as root, or your distribution's equivalents: $*"
         return
     fi
     echo "about to install with apt-get: $*"
@@ -109,6 +109,16 @@ load_fuse() {
 # Mounts the kernel's list of FUSE connections where systemd would. Some tests abort their connection there.
 mount_fusectl() {
     mountpoint -q /sys/fs/fuse/connections || mount -t fusectl fusectl /sys/fs/fuse/connections
+}
+
+# remove_with_mounts DIRECTORY: also removes the mounts and immutable mountpoints that interrupted tests have left there.
+# A daemon ends with its mount.
+remove_with_mounts() {
+    findmnt --list --noheadings --output TARGET | awk -v top="$1/" 'index($0, top) == 1' | sort --reverse |
+        xargs --no-run-if-empty --delimiter='\n' umount --lazy --internal-only --no-canonicalize
+    rm -rf --one-file-system "$1" 2>/dev/null && return
+    chattr -R -f -i "$1"
+    rm -rf --one-file-system "$1"
 }
 
 # mount_in_memory DIRECTORY: mounts an ext4 whose image is in memory; fails where that has no room.
