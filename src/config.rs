@@ -299,6 +299,8 @@ pub mod limits {
     pub(crate) const RECORDED_DIRECTORIES: u64 = 128;
     /// Empty directories that a tenant keeps under pressure: room for the fixed sets of its programs.
     pub(crate) const KEPT_DIRECTORIES: usize = 1024;
+    /// With this many directories, a tenant of a stand-in gets no more on demand. The change back looks at no more either.
+    pub(crate) const STAND_IN_DIRECTORIES: u64 = 16_384;
     /// Empty directories of one cost that a tenant keeps without pressure. It bounds their memory.
     pub(crate) const EMPTY_DIRECTORIES: usize = 1 << 17;
     /// Empty directories that are compared in one round, with the index locked.

@@ -33,7 +33,7 @@ have_waited() { for job in "${waiting[@]}"; do wait $job; done; }
 "#;
 
 #[track_caller]
-fn with_slow_store(script: &str) {
+pub(super) fn with_slow_store(script: &str) {
     if can_hand_over() {
         on_a_host(&format!("{SLOW_STORE}{script}"));
     }
@@ -92,10 +92,12 @@ fn nobody_writes_through_the_stand_in_where_the_store_forbids_it() {
     with_slow_store(
         r#"$F mount $S $R; chmod 1777 $M; install -d -m 700 -o 2000 $M/private; install -d -m 770 -g 50 $M/shared
            as 2000 sh -c "echo old | tee $M/owned > $M/private/key"; echo old > $M/shared/key; $F umount $R; hold; start
-           setpriv --reuid 3000 --regid 3000 --groups 50 sh -ec "cd $M; mkdir -p private/made shared/made
-               echo new | tee private/key private/new shared/key shared/made/key owned > own"
-           release; [ $(ls $M/private) = key ]; [ ! -e $M/shared/key ]
-           [ "$(cd $M; echo $(cat private/key owned own shared/made/key))" = 'old old new new' ]; $F umount $R"#,
+           member() { setpriv --reuid 3000 --regid 3000 --groups 50 sh -c "$1"; }
+           fails 1 'Permission denied' member "mkdir -p $M/private/made"; fails 1 'Permission denied' member "touch $M/private/key"
+           member "cd $M; mkdir -p shared/made; echo new | tee shared/key shared/made/key > own"
+           waits setpriv --reuid 3000 --regid 3000 --clear-groups sh -c "if echo new > $M/owned; then exit 1; fi"
+           timeout 60 cat $M/own; release; have_waited; [ $(ls $M/private) = key ]
+           [ "$(cd $M; echo $(cat private/key owned own shared/key shared/made/key))" = 'old old new new new' ]; $F umount $R"#,
     );
 }
 

@@ -4,6 +4,8 @@ mod doctor;
 #[cfg(feature = "failpoints")]
 mod max_wait;
 mod no_drive;
+#[cfg(feature = "failpoints")]
+mod stand_in;
 mod umount;
 mod unit;
 

@@ -25,7 +25,7 @@ fn a_container_starts_without_the_drive_and_goes_on_when_it_is_back() {
     without_drive(
         r#"start; echo old > $R/team/key; $F umount $R; umount disk
            start --min-free 10M; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]; [ ! -e $R/team/key ]
-           install -d -m 2750 -g 3000 $R/volume $R/volume/model; $F quota $R --tenant volume 30MiB --evict never
+           install -d -m 2750 -g 3000 $R/volume $R/volume/model
            container $R/volume/model; V=/proc/$!/root/$W/volume
            echo settings > $V/config; fails 1 'No space' put block; [ ! -e $V/block ]
            fails 1 "$W/disk is missing" $F remove-all $R --tenant team; fails 1 '"code":"ENODEV"' $F remove-all $R --tenant team --json
@@ -33,6 +33,7 @@ fn a_container_starts_without_the_drive_and_goes_on_when_it_is_back() {
            grep -qx "fencefs_drive_missing{drive=\"$W/disk\"} 1" $R/.fencefs/metrics; grep -q "without its drive.*$W/disk" log
            killed=$(daemon); kill -9 $killed; tail -s 0.02 --pid $killed -f /dev/null; fails 4 missing $F status $R
            start --reload; start --take-over; [ $(cat $V/config) = settings ]; [ -z "$(ls -A disk)" ]
+           $F quota $R --tenant volume 30MiB --evict never
            mount -o ro $(losetup --show -f img) disk; losetup -d $(findmnt -no SOURCE disk)
            timeout 60 sh -c "until grep -q 'disk_error.*Read-only' $R/.fencefs/status; do sleep 0.1; done"
            mount -o remount,rw disk; is_back
@@ -68,7 +69,7 @@ fn volumes_survive_a_drive_that_dies_and_a_smaller_one_without_any_command() {
            shown > before; bare --max-wait 1s --reload
            container $R/team/model; V=/proc/$!/root/$W/volume; put block
            mount -o remount,abort disk; fails 1 'Read-only|Input/output' put block; is_away 'has failed'; shown | diff before -
-           echo settings > $V/config; free_drive; new_drive 64M; is_back
+           fails 1 'No such device' touch $V/config; fails 1 'No such device' rm -rf $V/rank; free_drive; new_drive 64M; is_back
            put rank/block; shown | diff before -; grep 'team gets no reserve' log
            rm -rf $S/data $S/FENCEFS; is_away FENCEFS; [ -e $S/ledger.redb ]
            rm -rf $S; bare --reload; put rank/block; stop $!; $F umount $R"#,

@@ -3,6 +3,7 @@
 //! These processes can be of different releases, so no byte that they exchange may change its meaning.
 //! docs/dev/channels.md lists each channel's writer, its reader and its first release.
 
+pub(crate) mod claim;
 pub(crate) mod launch;
 pub(crate) mod lock_file;
 pub(crate) mod mailbox;

@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 
 use super::shared::control_client::{self, ControlClient};
 use super::shared::holders::Holder;
-use super::shared::patience::{ANSWER_WAIT, Task};
+use super::shared::patience::ANSWER_WAIT;
 use super::{cannot, complain, print};
 use crate::error::Result;
 
@@ -33,7 +33,7 @@ pub(super) fn run(args: &EventsArgs) -> Result<()> {
     let path = args.mountpoint.join(FEED);
     loop {
         // This explains a path that is no mount, and a daemon that does not answer.
-        control_client::read(&args.mountpoint, Task::Status)?;
+        control_client::tell_of_stand_in(&control_client::status(&args.mountpoint)?);
         let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
         match print_feed(feed.map_err(cannot("open", &path))?)? {
             Ok(()) => return Ok(()),

@@ -9,10 +9,12 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
+use super::shared::control_client;
 use super::shared::patience::{ANSWER_WAIT, Relay, Task};
 use super::{Stop, complain, print};
 use crate::config::parse_duration;
 use crate::error::{Error, Kind, Result};
+use crate::os::mountinfo;
 use crate::printable;
 
 /// Protect keys from eviction, for a given time or until they are unpinned, or list the pinned keys
@@ -79,6 +81,9 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
         };
         if let Err(e) = done {
             complain(&e.to_string());
+            if outcome.is_ok() && errno == Some(libc::ENOENT) {
+                tell_of_stand_in_at(file);
+            }
             outcome = Err(Stop::Status(e.exit_status()));
         }
     }
@@ -97,7 +102,7 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
                     print(files.map(|file| format!("{}\n", printable::line(file))).collect::<String>())?;
                     continue;
                 }
-                Ok(Value::Bool(true)) => break,
+                Ok(Value::Bool(true)) => break tell_of_stand_in_at(path),
                 Ok(_) => (Kind::Unsupported, "it is not on a fencefs mount"),
                 // Every key has the pin attribute; only the files in .fencefs lack it.
                 Err(e) if e.raw_os_error() == Some(libc::ENODATA) => (
@@ -112,6 +117,15 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
+/// Says if a path lies in a mount that a stand-in serves, where all stored keys are missing.
+fn tell_of_stand_in_at(path: &Path) {
+    let mounts = mountinfo::read().unwrap_or_default();
+    let mount = std::path::absolute(path).ok().and_then(|path| mountinfo::containing(&mounts, &path));
+    if let Some(mount) = mount.filter(|mount| mount.is_fencefs()) {
+        control_client::ask_for_stand_in(&mount.mountpoint);
+    }
+}
+
 fn check(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
     let what = format!("cannot {} {}", if pinned { "pin" } else { "unpin" }, file.display());
     match said {
@@ -123,6 +137,9 @@ fn check(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
         )),
         Err(e) if e.raw_os_error() == Some(libc::EACCES) => {
             Err(Error::os(format!("{what}, which needs write permission on the file"), e))
+        }
+        Err(e) if e.raw_os_error() == Some(libc::ENODEV) => {
+            Err(Error::os(format!("{what} while a stand-in serves (repeat this once the store is back)"), e))
         }
         Err(e) => Err(Error::os(what, e)),
     }

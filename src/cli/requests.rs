@@ -26,7 +26,13 @@ pub(super) struct RequestsArgs {
 
 /// Shows the requests.
 pub(super) fn run(args: &RequestsArgs) -> Result<()> {
-    let text = control_client::read(&args.mountpoint, Task::Requests)?;
+    let text = match control_client::read(&args.mountpoint, Task::Requests) {
+        Err(e) if e.errno() == libc::ENODEV && control_client::ask_for_stand_in(&args.mountpoint) => {
+            complain("the requests are not known without the drive (in a fleet, ask another host)");
+            return Ok(());
+        }
+        text => text?,
+    };
     if args.json {
         return print(text);
     }

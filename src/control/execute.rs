@@ -10,6 +10,7 @@ use super::permission::{self, Requester};
 use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts, members};
+use super::stand_in::{self, Asked, Subject, Treatment};
 use super::wait::{RemovalWait, described};
 use crate::config::{DiskAmount, TenantEviction};
 use crate::error::{Error, Kind, Result, invalid};
@@ -103,6 +104,37 @@ pub fn execute(
 
 /// [`execute`] of any line that the control file takes. It also returns what the line has to wait for.
 pub(crate) fn execute_line(
+    removals: &Removals,
+    facts: MountFacts,
+    asker: &Requester,
+    line: &Line,
+) -> Result<(Map<String, Value>, Option<RemovalWait>)> {
+    let store = removals.store();
+    let Some(reason) = report::stand_in_reason(store, asker.tenant.is_none()) else {
+        return carry_out(removals, facts, asker, line);
+    };
+    let treatment = screen(store, asker, line)?;
+    let (mut fields, wait) =
+        carry_out(removals, facts, asker, line).map_err(|e| e.context("in the stand-in"))?;
+    fields.insert("stand_in".into(), reason.into());
+    if treatment == Treatment::Warn {
+        let warning = "if the old drive returns, it can undo this change (repeat the command then)";
+        fields.insert("warning".into(), warning.into());
+    }
+    Ok((fields, wait))
+}
+
+/// Fails if the store is a stand-in that cannot carry out a command.
+pub(super) fn screen(store: &Store, asker: &Requester, line: &Line) -> Result<Treatment> {
+    let names_tenant = matches!(line, Line::Command(Command::Quota { tenant: Some(_), .. }));
+    let subject = if names_tenant || asker.tenant.is_some() { Subject::Directory } else { Subject::Other };
+    match stand_in::treatment(store, Asked::Control(line), subject) {
+        served @ (Treatment::Serve | Treatment::Warn) => Ok(served),
+        Treatment::Wait | Treatment::Refuse | Treatment::Fail => Err(stand_in::needs_store(store)),
+    }
+}
+
+fn carry_out(
     removals: &Removals,
     facts: MountFacts,
     asker: &Requester,

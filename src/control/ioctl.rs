@@ -9,7 +9,7 @@ mod header_tests;
 use rustix::ioctl::{Opcode, opcode};
 
 use super::command::{Command, Line};
-use super::execute::{query, remove_all};
+use super::execute::{query, remove_all, screen};
 use super::ioctl_argument::{VERSION, long_word, word};
 use super::permission::{Requester, Restrictions};
 use super::removals::Removals;
@@ -100,15 +100,20 @@ pub(crate) fn execute(
     argument: &[u8],
 ) -> Result<Vec<u8>> {
     let call = Call::parse(argument)?;
+    let admit = |command| {
+        let line = Line::Command(command);
+        restrictions.admit(&line)?;
+        screen(removals.store(), asker, &line)
+    };
     let request = if command == QUERY {
         let name = RequestName::Generation(call.generation);
-        restrictions.admit(&Line::Command(Command::Query { request: name.clone() }))?;
+        admit(Command::Query { request: name.clone() })?;
         asker.tenant(call.scope.tenant())?;
         let request = query(removals, asker, &name)?.filter(|request| request.scope == call.scope);
         request.ok_or_else(|| invalid(format!("generation {} belongs to another scope", call.generation)))?
     } else {
         let command = Command::RemoveAll { scope: call.scope.clone(), mode: call.mode, id: None };
-        restrictions.admit(&Line::Command(command))?;
+        admit(command)?;
         remove_all(removals, asker, &call.scope, call.mode, None)?.request
     };
     Ok(call.answer(request.generation, request.state).into())

@@ -25,6 +25,7 @@ pub mod report;
 pub(crate) mod request_times;
 pub(crate) mod retain_ioctl;
 mod sizing_metrics;
+pub(crate) mod stand_in;
 pub(crate) mod status;
 mod tenant_metrics;
 pub(crate) mod wait;

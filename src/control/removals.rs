@@ -27,7 +27,7 @@ use crate::ledger::{
 };
 use crate::os::kernel;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{Store, StoreRoot};
+use crate::store::{Outline, Store, StoreRoot};
 
 /// An open store and its removals.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Removals {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
-        let prepare = |store: &Arc<Store>| store.replace_superseded(None);
+        let prepare = |store: &Arc<Store>, _: &dyn Fn()| store.change_back(None, &Outline::default());
         let removals = Removals::open_without_keeper(root, settings, coordinator, progress, prepare)?;
         removals.store.start_keeper()?;
         Ok(removals)
@@ -87,12 +87,13 @@ impl Removals {
 
     /// Like [`Removals::open`], but the caller locks the store and starts its keeper.
     /// `prepare` gets the recovered store before any removal is carried out or acknowledged.
+    /// It also gets a function that closes the scopes of the removals that a fleet has requested during the scan.
     pub(crate) fn open_without_keeper(
         root: StoreRoot,
         settings: &StoreSettings,
         coordinator: &Coordinator,
         progress: &mut dyn FnMut(&str, u64),
-        prepare: impl FnOnce(&Arc<Store>) -> Result<()>,
+        prepare: impl FnOnce(&Arc<Store>, &dyn Fn()) -> Result<()>,
     ) -> Result<Arc<Removals>> {
         let membership = match coordinator {
             Coordinator::Local => None,
@@ -115,7 +116,14 @@ impl Removals {
         root.storage().require_no_loss(&*ledger, &standing)?;
         root.storage().note_asked(&standing)?;
         let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
-        if let Err(e) = prepare(&store) {
+        let catch_up = || {
+            if let Some(Err(e)) = fleet.as_ref().map(|fleet| accept_requested(&store, &**fleet)) {
+                log::warn!(
+                    "cannot ask for the removals that were requested while the store was being opened: {e}"
+                );
+            }
+        };
+        if let Err(e) = prepare(&store, &catch_up) {
             ledger.leave(store.storage().identity());
             return store.close().and(Err(e));
         }
@@ -212,18 +220,6 @@ impl Removals {
     /// proven to be its own, [`Kind::UnsupportedCleanup`] where one of all would leave values: then nothing has changed, the
     /// ledger included.
     pub fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
-        if self.store.opening_store().is_some() {
-            let why = "the store is being opened; repeat the removal once it is open";
-            return Err(Error::new(Kind::Coordinator(libc::ENODEV), why));
-        }
-        if let Some(drive) = self.store.missing_drive() {
-            let why = format!(
-                "the drive {} is missing, and may come back with its values; repeat the removal once it is back",
-                drive.path
-            );
-            // The ledger cannot take the request. The stand-in's own disk has not failed.
-            return Err(Error::new(Kind::Coordinator(libc::ENODEV), why));
-        }
         let known = match id.map(|id| self.ledger.request(&RequestName::Id(id.to_owned()))) {
             Some(Err(e)) if e.kind() == Kind::NotFound => None,
             // Who cannot be asked has not said that there is none.
@@ -441,6 +437,17 @@ impl Removals {
             (RequestState::Pending, None)
         }
     }
+}
+
+/// Closes the scopes of the removals that a store has yet to carry out.
+fn accept_requested(store: &Store, ledger: &dyn Ledger) -> Result<()> {
+    let standing = ledger.standing(store.storage().identity())?;
+    store.storage().require_no_loss(ledger, &standing)?;
+    store.storage().note_asked(&standing)?;
+    for removal in &standing.pending {
+        store.accept_removal(removal);
+    }
+    Ok(())
 }
 
 /// What a coordinator answers, asked until it does: a host may start before the cluster has its quorum.

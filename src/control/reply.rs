@@ -30,6 +30,9 @@
 //!   acknowledged, as `[{scope, tenant, generation, mode}]`. If the ID is that of the mounted store, the list
 //!   also has acknowledged removals that still block writes.
 //!
+//! Each successful reply of a [stand-in](../operators.md#the-stand-in) has `stand_in`, which says why that serves.
+//! It also has `warning` if the return of the old drive can undo the command.
+//!
 //! A reply to `quota` for the whole store also has `quota_percent` and `disk_bytes`. A reply to `quota` for a
 //! tenant also has `declared` if the tenant's limits differ from those in the tenants file. `declared` is an
 //! object with the file's values for the limits that differ.
@@ -49,7 +52,9 @@
 //! - `remove-all` fails with ENOENT, `UNKNOWN_TENANT`: The tenant does not exist.
 //! - `remove-all` fails with EOPNOTSUPP, `UNSUPPORTED_TENANT_LOCAL_CLEANUP`: The tenant's directory in the
 //!   store has a file that fencefs cannot prove to be the tenant's.
-//! - `remove-all` fails with ENODEV: The mount serves without its drive.
+//! - A command that needs the store fails with ENODEV while the mount serves without its drive. These are
+//!   `remove-all`, `query`, `poll`, `ack`, `forget`, a `retry` of one request, and a new quota for the whole store.
+//!   `epoch` fails too if the store has not served this mount yet.
 //! - `query` fails with ENOENT: No such request is on record.
 //! - `poll` fails with ENOENT: No store with this ID has ever registered.
 //! - `poll` fails with ESTALE: The store with this ID has been retired by `forget`.

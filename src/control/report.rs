@@ -151,7 +151,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
 }
 
 /// Why a stand-in serves, if one does. A tenant is not told how many keys the others have.
-fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
+pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
     let Some(opening) = store.opening_store() else {
         return store.missing_drive().and(store.disk_status().failure).map(|failure| failure.cause);
     };

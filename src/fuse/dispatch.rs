@@ -5,6 +5,7 @@
 //! - A handler gets the filesystem only from `Dispatcher::begin`. That function returns a guard, which counts
 //!   the request as being handled. If the request hangs, the daemon sees this count and wakes another event
 //!   loop.
+//! - A handler screens its request before it changes or answers anything, so that a stand-in can hold or refuse it.
 //! - The event loop never invalidates a directory entry. An invalidation takes the directory's lock in the
 //!   kernel, and the holder of that lock may be waiting for the event loop. A request that needs an
 //!   invalidation therefore queues it together with its reply (`after_forgetting`). The event loop may
@@ -64,18 +65,22 @@ use super::namespace::entry::{NamedEntry, RequestName};
 use super::namespace::readdir::Listing;
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
+use super::namespace::xattr::kind_of_attribute;
 use super::open_files::cut_off::CAPABILITY;
 use super::open_files::mapped_pages::Source;
 use super::open_files::request::{Position, WriteRequest};
 use super::reply::{Answer, TimedAttr, errno};
 use super::schedule::{Plan, send};
+use super::stand_in::About;
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode};
 use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
 use crate::control::request_times::Operation;
+use crate::control::stand_in::Asked;
 use crate::control::{find_ioctl, ioctl, link_ioctl, retain_ioctl};
 use crate::error::Result;
+use crate::key::RecordKind::{Directory, File, Symlink};
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NewName, SetAttr};
 
@@ -111,7 +116,6 @@ impl InHand<'_> {
 
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
     fn note_new_name(&self, who: Caller, name: &RequestName, how: NewName) {
-        self.note_writer(who, name);
         if let Ok(NamedEntry { at, .. }) = self.named(who, name) {
             self.store.note_new_name(who.tid, at.dir, &at.name, how);
         }
@@ -136,8 +140,6 @@ impl InHand<'_> {
         run: fn(&Fs, Caller, &RequestName) -> Result<()>,
     ) {
         let locked = self.locker(req, [name.parent; 2]);
-        let Some(reply) = self.screen_unlink(locked.who, &name, reply) else { return };
-        self.note_writer(locked.who, &name);
         let plan = self.plan_names(locked, &[&name]);
         self.schedule_locked(locked, None, plan, reply, move |fs, _| run(fs, locked.who, &name), send);
     }
@@ -152,12 +154,16 @@ macro_rules! known {
     };
 }
 
-/// While the store is being opened, holds a request that the stand-in cannot answer truly (`opening.rs`).
-macro_rules! waits_for_store {
-    ($fs:ident, $req:ident, $reply:ident $(, if $condition:expr)?) => {
-        if $fs.opening.is_some() $(&& $condition)? {
-            return $fs.held.hold($req.pid(), move |errno| $reply.error(errno));
-        }
+/// In a stand-in, returns from a handler whose request must wait or fail (`control/stand_in.rs`).
+macro_rules! screen {
+    ($fs:ident, $req:ident, $reply:ident, $asked:expr, $about:expr) => {
+        let screened = match $fs.stand_in {
+            None => Some($reply),
+            Some(_) => {
+                $fs.screen($fs.idmap.caller($req), $asked, $about, $reply, |it, errno| it.error(errno))
+            }
+        };
+        let Some($reply) = screened else { return };
     };
 }
 
@@ -181,7 +187,7 @@ impl Filesystem for Dispatcher {
         known!(fs, parent, reply);
         let who = fs.sender(req);
         let request = RequestName::new(parent, name);
-        fs.screen_walk(who, Some((parent, name.as_bytes())), reply, ReplyEntry::error, move |fs, reply| {
+        fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, move |fs, reply| {
             fs.wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, request, reply));
         });
     }
@@ -198,10 +204,10 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Getattr);
         let who = fs.caller_at(req, Call::Inspect, ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
-            waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
+            screen!(fs, req, reply, Asked::Getattr, About::Inode(ino));
             return reply.answer(fs.attr_of_inherited(who, ino));
         }
-        fs.screen_walk(who, None, reply, ReplyAttr::error, move |fs, reply| {
+        fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |fs, reply| {
             fs.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
         });
     }
@@ -227,7 +233,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Setattr);
         known!(fs, ino, reply);
-        waits_for_store!(fs, req, reply, if fs.is_directory_at(ino));
+        screen!(fs, req, reply, Asked::Setattr, About::Inode(ino));
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
         fs.setattr(fs.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
     }
@@ -235,6 +241,7 @@ impl Filesystem for Dispatcher {
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = self.begin(Operation::Other);
         known!(fs, ino, reply);
+        screen!(fs, req, reply, Asked::Readlink, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
         fs.schedule(Plan::READ, reply, move |fs, _| fs.readlink(who, ino), send);
     }
@@ -254,7 +261,7 @@ impl Filesystem for Dispatcher {
         if let Some(socket) = fs.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
+        screen!(fs, req, reply, Asked::Mknod, About::NewName(&RequestName::new(parent, name), File));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, NewEntry::Node, NewMode { mode, umask }, reply);
     }
@@ -270,19 +277,20 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin(Operation::Mkdir);
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
+        screen!(fs, req, reply, Asked::Mkdir, About::NewName(&RequestName::new(parent, name), Directory));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Unlink);
+        screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
         fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::unlink);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Rmdir);
-        waits_for_store!(fs, req, reply);
+        screen!(fs, req, reply, Asked::Rmdir, About::Name(&RequestName::new(parent, name)));
         fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::rmdir);
     }
 
@@ -297,7 +305,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Other);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
+        screen!(fs, req, reply, Asked::Symlink, About::NewName(&RequestName::new(parent, name), Symlink));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, link, NewMode { mode: 0o777, umask: 0 }, reply);
     }
@@ -314,14 +322,11 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin(Operation::Rename);
-        let moves_directory = || {
-            fs.names_directory(parent, name.as_bytes()) || fs.names_directory(newparent, newname.as_bytes())
-        };
-        waits_for_store!(fs, req, reply, if moves_directory() || fs.never_evicts_at(parent));
+        screen!(fs, req, reply, Asked::Rename, About::Name(&RequestName::new(parent, name)));
+        screen!(fs, req, reply, Asked::Rename, About::NewName(&RequestName::new(newparent, newname), File));
         let locked = fs.locker(req, [parent, newparent]);
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
-        fs.note_writer(locked.who, &old);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
         let backlog = fs.store.backlog_of_rename(from.into(), to.into(), is_exchange);
@@ -342,6 +347,7 @@ impl Filesystem for Dispatcher {
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let fs = self.begin(Operation::Other);
         known!(fs, ino, reply);
+        screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
         let (locked, new) = (fs.locker(req, [newparent; 2]), RequestName::new(newparent, newname));
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
         fs.link(locked, ino, new, reply);
@@ -349,7 +355,7 @@ impl Filesystem for Dispatcher {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let fs = self.begin(Operation::Open);
-        waits_for_store!(fs, req, reply, if matches!(fs.inode(ino), Inode::Virtual(v) if v.needs_ledger()));
+        screen!(fs, req, reply, Asked::Open, About::Inode(ino));
         let (flags, later) = (Flags(flags.0), Arc::clone(&fs));
         let who = fs.caller_at(req, Call::Open(flags), ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
@@ -366,6 +372,7 @@ impl Filesystem for Dispatcher {
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Other);
         known!(fs, ino, reply);
+        screen!(fs, req, reply, Asked::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
         fs.schedule(Plan::READ, reply, move |fs, _| fs.root_may(who, ino, mask), send);
     }
@@ -383,21 +390,25 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let fs = self.begin(Operation::Create);
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
-        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        let name = RequestName::new(parent, name);
+        // The kernel leaves these flags out of an OPEN.
+        let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
+        let locked = Locked { call, ..fs.creator(req, parent, owner) };
+        let opener = Caller { call, ..locked.who };
+        let screened =
+            fs.screen(opener, Asked::Create, About::NewName(&name, File), reply, ReplyCreate::error);
+        let Some(reply) = screened else { return };
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         fs.note_new_name(locked.who, &name, how);
         fs.note_created(locked.who, &name);
         fs.store.note_value_created(locked.who.tid);
-        // The kernel leaves these flags out of an OPEN.
-        let locked = Locked { call: Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL))), ..locked };
         let later = Arc::clone(&fs);
         let create = move |reply| later.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
         if !locked.may_retry {
             // The gate may refuse a request, which needs a retry.
             return create(reply);
         }
-        fs.gate.pass(Caller { call: locked.call, ..locked.who }, reply, ReplyCreate::error, create);
+        fs.gate.pass(opener, reply, ReplyCreate::error, create);
     }
 
     fn tmpfile(
@@ -412,7 +423,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let fs = self.begin(Operation::Create);
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(parent));
+        screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
         let (later, locked) = (Arc::clone(&fs), fs.creator(req, parent, owner));
         fs.store.note_value_created(locked.who.tid);
         fs.gate.pass(locked.who, reply, ReplyCreate::error, move |reply| {
@@ -432,6 +443,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyData,
     ) {
         let fs = self.begin(Operation::Read);
+        screen!(fs, req, reply, Asked::Read, About::Inode(ino));
         let from = Position { fh, offset };
         match fs.inode(ino) {
             Inode::Node(_) => {
@@ -457,6 +469,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyWrite,
     ) {
         let fs = self.begin(Operation::Write);
+        screen!(fs, req, reply, Asked::Write, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => {
                 let who = fs.caller(req);
@@ -480,6 +493,7 @@ impl Filesystem for Dispatcher {
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Flush);
+        screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => fs.flush(fs.caller(req), fh, reply),
             Inode::Virtual(v) => fs.flush_virtual(fs.caller(req), v, fh, reply),
@@ -488,7 +502,7 @@ impl Filesystem for Dispatcher {
 
     fn release(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         _flags: OpenFlags,
@@ -497,14 +511,16 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin(Operation::Release);
+        screen!(fs, req, reply, Asked::Release, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => fs.release_file(fh, reply),
             Inode::Virtual(v) => fs.release_virtual(v, fh, reply),
         }
     }
 
-    fn fsync(&self, _req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Fsync);
+        screen!(fs, req, reply, Asked::Fsync, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => fs.fsync(fh, datasync, |done| reply.answer(done)),
             Inode::Virtual(_) => reply.ok(),
@@ -519,7 +535,7 @@ impl Filesystem for Dispatcher {
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let fs = self.begin(Operation::Readdir);
         known!(fs, ino, reply);
-        waits_for_store!(fs, req, reply);
+        screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
         fs.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
     }
 
@@ -533,13 +549,13 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Readdir);
         known!(fs, ino, reply);
-        waits_for_store!(fs, req, reply);
+        screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
         fs.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Fsync);
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
+        screen!(fs, req, reply, Asked::Fsyncdir, About::Inode(ino));
         let later = Arc::clone(&fs);
         fs.on_pool(reply, move |_| {
             later.publish_all_deferred();
@@ -549,7 +565,7 @@ impl Filesystem for Dispatcher {
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.begin(Operation::Other);
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
+        screen!(fs, req, reply, Asked::Statfs, About::Inode(ino));
         fs.statfs(ino, reply);
     }
 
@@ -564,7 +580,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin(Operation::Other);
-        waits_for_store!(fs, req, reply, if fs.is_directory_at(ino));
+        screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
         fs.change_xattr(who, ino, reply, move |fs, id| fs.setxattr(who, id, &name, &value, flags));
@@ -577,6 +593,7 @@ impl Filesystem for Dispatcher {
             return super::at_rest::answer(&fs, size, reply);
         }
         known!(fs, ino, reply);
+        screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
         if name == CAPABILITY && size == 0 && fs.write_refusal(ino).is_some() {
             return reply.size(1);
         }
@@ -590,6 +607,7 @@ impl Filesystem for Dispatcher {
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let fs = self.begin(Operation::Other);
         known!(fs, ino, reply);
+        screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
         fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
     }
 
@@ -598,7 +616,7 @@ impl Filesystem for Dispatcher {
         if let Some(refusal) = fs.write_refusal(ino).filter(|_| name == CAPABILITY) {
             return reply.error(errno(&refusal));
         }
-        waits_for_store!(fs, req, reply, if fs.is_directory_at(ino));
+        screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let (who, name) = (fs.caller_at(req, Call::Change, ino), name.as_bytes().to_vec());
         fs.change_xattr(who, ino, reply, move |fs, id| fs.removexattr(who, id, &name));
     }
@@ -616,7 +634,12 @@ impl Filesystem for Dispatcher {
     ) {
         let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT | BORROW);
         let fs = if is_timed { self.begin(Operation::Other) } else { self.begin_untimed() };
-        waits_for_store!(fs, req, reply, if fs.never_evicts_at(ino));
+        let asked = match cmd {
+            link_ioctl::LINK => Asked::LinkBatch,
+            retain_ioctl::RETAIN => Asked::RetainBatch,
+            _ => Asked::Ioctl,
+        };
+        screen!(fs, req, reply, asked, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
@@ -655,6 +678,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyPoll,
     ) {
         let fs = self.begin_untimed();
+        screen!(fs, req, reply, Asked::Poll, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => reply.poll(events),
             Inode::Virtual(v) => {
@@ -666,7 +690,7 @@ impl Filesystem for Dispatcher {
 
     fn fallocate(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
@@ -675,6 +699,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let (fs, range) = (self.begin(Operation::Other), Allocation { mode, offset, length });
+        screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => fs.on_pool(reply, move |fs| fs.fallocate(fh, range)),
             Inode::Virtual(_) => reply.error(Errno::EPERM),
@@ -683,7 +708,7 @@ impl Filesystem for Dispatcher {
 
     fn lseek(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         offset: i64,
@@ -691,6 +716,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyLseek,
     ) {
         let fs = self.begin_untimed();
+        screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => reply.answer(fs.lseek(fh, offset, whence)),
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
@@ -699,7 +725,7 @@ impl Filesystem for Dispatcher {
 
     fn copy_file_range(
         &self,
-        _req: &Request,
+        req: &Request,
         ino_in: INodeNo,
         fh_in: FileHandle,
         offset_in: u64,
@@ -711,6 +737,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyWrite,
     ) {
         let fs = self.begin(Operation::Other);
+        screen!(fs, req, reply, Asked::CopyRange, About::Inode(ino_out));
         let [from, to] =
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
         match (fs.inode(ino_in), fs.inode(ino_out)) {

@@ -20,10 +20,10 @@ mod locked_dirs;
 mod mount;
 mod namespace;
 mod open_files;
-mod opening;
 mod passthrough;
 mod reply;
 mod schedule;
+mod stand_in;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -87,8 +87,8 @@ struct Fs {
     locked: locked_dirs::LockedDirs,
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,
-    /// Set in the stand-in of a store that is being opened.
-    opening: Option<opening::Opening>,
+    /// Set in a stand-in.
+    stand_in: Option<stand_in::StandIn>,
     held: takeover::held::HeldRequests,
     idmap: identify::Idmap,
     passthrough: AtomicBool,

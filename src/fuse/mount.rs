@@ -193,7 +193,7 @@ impl Fs {
             locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
-            opening: store.opening_store().map(|_| super::opening::Opening::new()),
+            stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
             held: Default::default(),
             idmap: Idmap::default(),
             passthrough: AtomicBool::new(false),

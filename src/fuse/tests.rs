@@ -31,3 +31,14 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     drop(disk);
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");
 }
+
+/// The stand-in's table is exhaustive, so a handler that screens its request has a row there.
+#[test]
+fn every_handler_that_answers_screens_its_request() {
+    let handlers = include_str!("dispatch.rs").split("\n    fn ");
+    let answering: Vec<_> = handlers.filter(|it| it.contains("self.begin") && it.contains("reply")).collect();
+    assert!(answering.len() > 30);
+    for handler in answering {
+        assert!(handler.contains("screen"), "{handler}");
+    }
+}

@@ -34,6 +34,16 @@ impl Applied {
         generation <= self.of(scope).max(self.global)
     }
 
+    /// Each scope that has a marker, in the order of the generations.
+    pub(crate) fn scopes(&self) -> Vec<(Scope, Generation)> {
+        let tenants =
+            self.tenants.iter().map(|(tenant, generation)| (Scope::Tenant(tenant.clone()), *generation));
+        let mut scopes: Vec<_> = tenants.chain([(Scope::Global, self.global)]).collect();
+        scopes.retain(|(_, generation)| *generation > Generation(0));
+        scopes.sort_by_key(|(_, generation)| *generation);
+        scopes
+    }
+
     /// Notes an applied request. Never goes back.
     pub fn advance(&mut self, scope: &Scope, generation: Generation) {
         let marker = match scope {

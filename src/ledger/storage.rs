@@ -117,6 +117,27 @@ impl StorageFile {
         Ok(())
     }
 
+    /// Notes removals as applied, in one transaction. The store must hold nothing that is older than them.
+    pub(crate) fn mark_all(&self, removed: &Applied) -> Result<()> {
+        let mut newer = removed.scopes();
+        newer.retain(|(scope, generation)| !self.covers(scope, *generation));
+        if newer.is_empty() {
+            return Ok(());
+        }
+        self.database.write(|tx| {
+            let mut applied = tx.open_table(tables::APPLIED)?;
+            for (scope, generation) in &newer {
+                applied.insert(tables::scope_key(scope), generation.0)?;
+            }
+            Ok(Outcome::Changed(()))
+        })?;
+        let mut applied = self.applied.write();
+        for (scope, generation) in &newer {
+            Arc::make_mut(&mut *applied).advance(scope, *generation);
+        }
+        Ok(())
+    }
+
     /// Tells a ledger of this storage, with a token that it never had before.
     ///
     /// # Errors

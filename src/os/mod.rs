@@ -6,6 +6,7 @@
 pub mod access;
 pub mod acl;
 mod below;
+pub(crate) mod block_progress;
 pub(crate) mod calling_thread;
 pub(crate) mod descriptor_shares;
 pub mod device;

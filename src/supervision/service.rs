@@ -10,6 +10,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::printable::one_line;
 
 /// The name of the socket.
@@ -32,6 +34,8 @@ pub(super) fn without_manager(program: &Path) -> Command {
 #[derive(Debug, Default)]
 pub(crate) struct Service {
     socket: Option<(UnixDatagram, SocketAddr)>,
+    /// What ends each status line while a stand-in serves.
+    stand_in: Mutex<String>,
 }
 
 impl Service {
@@ -48,7 +52,7 @@ impl Service {
         };
         let socket = address.and_then(|address| Ok((UnixDatagram::unbound()?, address)));
         let warn = |e: &_| log::warn!("cannot connect to the service manager at {}: {e}", name.display());
-        Service { socket: socket.inspect_err(warn).ok() }
+        Service { socket: socket.inspect_err(warn).ok(), ..Service::default() }
     }
 
     /// How often it wants to hear that the service is well: no more than half its patience goes by in between.
@@ -62,13 +66,14 @@ impl Service {
     /// The store is being opened or closed, and that advances.
     pub(crate) fn progress(&self, phase: &str, count: u64) {
         let more = MORE_TIME.as_micros();
-        let phase = one_line(phase);
-        self.send(&format!("STATUS={phase}: {count}\nEXTEND_TIMEOUT_USEC={more}\nWATCHDOG=1"));
+        let status = self.status_line(&format!("{phase}: {count}"));
+        self.send(&format!("{status}\nEXTEND_TIMEOUT_USEC={more}\nWATCHDOG=1"));
     }
 
     /// The mount answers.
     pub(crate) fn ready(&self, mountpoint: &Path) {
-        self.send(&format!("READY=1\nSTATUS=Serving {}", one_line(&mountpoint.display().to_string())));
+        let status = self.status_line(&format!("Serving {}", mountpoint.display()));
+        self.send(&format!("READY=1\n{status}"));
     }
 
     /// The mount still answers.
@@ -78,7 +83,16 @@ impl Service {
 
     /// What there is to say.
     pub(crate) fn status(&self, sentence: &str) {
-        self.send(&format!("STATUS={}", one_line(sentence)));
+        self.send(&self.status_line(sentence));
+    }
+
+    /// Has the next status lines say why a stand-in serves, if one does.
+    pub(super) fn note_stand_in(&self, why: Option<&str>) {
+        *self.stand_in.lock() = why.map(|why| format!(" (a stand-in serves {why})")).unwrap_or_default();
+    }
+
+    fn status_line(&self, sentence: &str) -> String {
+        format!("STATUS={}{}", one_line(sentence), self.stand_in.lock())
     }
 
     /// The end has begun.

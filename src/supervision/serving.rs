@@ -22,7 +22,15 @@ pub(crate) struct Situation {
     pub(crate) may_lack_drive: bool,
     /// `--max-wait`.
     pub(crate) bounds_wait: bool,
+    /// A stand-in would have neither an outline nor a tenants file, so the tenants' volumes would fail.
+    pub(crate) lacks_tenants: bool,
     pub(crate) occasion: Occasion,
+}
+
+impl Situation {
+    pub(crate) fn allows_stand_in(self) -> bool {
+        self.may_lack_drive || self.bounds_wait
+    }
 }
 
 /// Why a daemon is started.
@@ -34,6 +42,23 @@ pub(crate) enum Occasion {
     /// The last daemon has died, or has served a stand-in.
     #[default]
     Restart,
+}
+
+impl Occasion {
+    /// `has_served` says that a store or a stand-in has served the mount. `is_requested` says that somebody has asked for
+    /// this daemon in place of one that served the store.
+    pub(crate) fn of_daemon(has_served: bool, is_requested: bool) -> Occasion {
+        match (has_served, is_requested) {
+            (false, _) => Occasion::NewMount,
+            (true, true) => Occasion::Reload,
+            (true, false) => Occasion::Restart,
+        }
+    }
+
+    /// The occasion of the daemon that a reload is about to start.
+    pub(crate) fn of_reload(has_stand_in: bool) -> Occasion {
+        Occasion::of_daemon(true, !has_stand_in)
+    }
 }
 
 /// What keeps the store from serving.
@@ -55,6 +80,7 @@ pub(crate) fn choose(situation: Situation, obstacle: Obstacle) -> Server {
         (Obstacle::Opening, _) => situation.bounds_wait,
         // A mistake in a command must not replace a store that works.
         (Obstacle::Locked | Obstacle::Refused, Occasion::Reload) => false,
+        (Obstacle::Drive, Occasion::Reload) if situation.lacks_tenants => false,
         (Obstacle::Locked, Occasion::NewMount) => false,
         _ => situation.may_lack_drive,
     };

@@ -18,6 +18,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
 /// A daemon that has served for so long ends a row of deaths.
 const SERVED_WELL: Duration = Duration::from_secs(60);
+/// How long a drive stays unused after its second outage in a row. Each return costs a scan, so each further one doubles it.
+const FIRST_OUTAGE_PAUSE: Duration = Duration::from_secs(5);
+const LAST_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
+/// A daemon that has served for so long ends a row of outages.
+const STEADY: Duration = Duration::from_secs(3600);
 /// So many starts in a row may fail before programs are not left waiting for the next one: the second is of the program that served last.
 const PATIENT_STARTS: u32 = 2;
 /// So many more may fail if they were killed, as for memory, or had the options of a reload: the next one may well succeed.
@@ -269,6 +274,8 @@ pub(super) struct State {
     pub(super) is_trying: bool,
     /// The next daemon was asked for, and does not just replace one that died or failed.
     pub(super) is_next_requested: bool,
+    /// The pause that follows the drive's next outage.
+    pub(super) outage_pause: Duration,
     /// Deaths in a row.
     pub(super) deaths: u32,
     /// Starts in a row that came to nothing.
@@ -529,6 +536,13 @@ impl State {
             Some(served) if served >= SERVED_WELL => 1,
             _ => self.deaths.saturating_add(1),
         };
+        if end.served >= Some(STEADY) {
+            self.outage_pause = Duration::ZERO;
+        }
+        if let Some(outage) = &mut self.outage {
+            outage.pause = self.outage_pause;
+            self.outage_pause = (2 * outage.pause).clamp(FIRST_OUTAGE_PAUSE, LAST_OUTAGE_PAUSE);
+        }
         let (pause, what) = (pause_after(self.deaths), end.served.map_or("did not start", |_| "died"));
         if self.is_out_of_patience() {
             let cause = format!("the daemon does not start: {}", end.cause);
@@ -583,6 +597,24 @@ fn pause_after(deaths: u32) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_outages_back_off_until_the_drive_has_been_steady() {
+        let mut state = State::default();
+        let pauses = [9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 3600, 9].map(|seconds| {
+            state.lose_drive(String::new());
+            state.pause(End {
+                served: Some(Duration::from_secs(seconds)),
+                is_in_order: false,
+                has_unmounted: false,
+                was_killed: true,
+                is_explained: true,
+                cause: String::new(),
+            });
+            state.outage.take().unwrap().pause.as_secs()
+        });
+        assert_eq!(pauses, [0, 5, 10, 20, 40, 80, 160, 320, 600, 600, 0, 5]);
+    }
 
     #[test]
     fn pauses_grow_and_end() {

@@ -29,7 +29,7 @@ use crate::channels::mailbox::{Answer, Mailbox};
 use crate::channels::offer::{Offer, Predecessor};
 use crate::channels::pipe::Line;
 use crate::channels::stand_in::StandInDir;
-use crate::channels::{launch, lock_file, memory, signals, threads};
+use crate::channels::{claim, launch, lock_file, memory, signals, threads};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, Incarnation};
 use crate::os::device::Inherited;
@@ -70,6 +70,8 @@ struct Supervisor<'a> {
     stand_in: Option<StandInDir>,
     /// The store has served this mount, and its drive has not been away since.
     continues_mount: bool,
+    /// The claim on the store, which keeps other mounts from it.
+    store_claim: Option<File>,
     watchdog: Arc<Watchdog>,
     tell: Sender<Input>,
     /// The ends of the last [`Action::Wait`] and [`Action::SetAlarm`].
@@ -118,6 +120,7 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
         predecessor,
         give_back: GiveBack::default(),
         stand_in,
+        store_claim: None,
         watchdog,
         tell,
         due: Instant::now(),
@@ -341,6 +344,7 @@ impl Supervisor<'_> {
             Action::StartInterim(start) => return self.start_interim(start),
             Action::AnnounceInterim => {
                 self.attach()?;
+                self.setup.service.note_stand_in(Some("while the store is being opened"));
                 self.setup.audience.live(&self.setup.place.mountpoint)?;
             }
             Action::DismissInterim => self.dismiss_interim(),
@@ -365,6 +369,7 @@ impl Supervisor<'_> {
                 self.mailbox.answer(&refusal.map_or(Answer::Applied, Answer::Refused))?
             }
             Action::Stop => {
+                self.store_claim = None;
                 self.setup.service.stopping();
                 self.stopping.write_all(b"1").map_err(|e| Error::os("cannot tell the daemon to stop", e))?;
                 self.signal(signals::STOP);
@@ -407,6 +412,7 @@ impl Supervisor<'_> {
     }
 
     fn reconnect(&mut self) -> Result<()> {
+        self.store_claim = None;
         Connection::new(&self.setup.place.store, &self.setup.settings).map(|new| self.connection = new)
     }
 
@@ -493,6 +499,9 @@ impl Supervisor<'_> {
 
     fn announce(&mut self) -> Result<()> {
         let is_again = self.attach()?;
+        let has_store = self.stand_in.is_none();
+        self.store_claim = has_store.then(|| claim::make(self.connection.number())).transpose()?;
+        self.setup.service.note_stand_in((!has_store).then_some("without the drive; see fencefs status"));
         self.watchdog.expect(Expect::Answers);
         self.predecessor.as_ref().map_or(Ok(()), Predecessor::confirm)?;
         self.setup.inherited.take().into_iter().for_each(Inherited::close);
@@ -516,7 +525,8 @@ impl Supervisor<'_> {
         }
     }
 
-    fn exit(self, exit: Exit, inputs: &Receiver<Input>) -> Result<()> {
+    fn exit(mut self, exit: Exit, inputs: &Receiver<Input>) -> Result<()> {
+        self.store_claim = None;
         if let Some(interim) = &self.interim {
             // Only a mount that goes on needs the requests that the interim daemon holds.
             if matches!(exit, Exit::GivenBack(_)) {

@@ -47,6 +47,7 @@
 //!   absent stores after a start.
 //! - `fencefs-drive` checks whether the drive has failed, hangs or has come back.
 //! - `fencefs-outline` saves the tenants and upper directories for a stand-in.
+//! - `fencefs-observe` carries out a fleet's removals in a stand-in.
 //! - `fencefs-held` ends the requests that a stand-in holds for programs which were killed.
 //! - With `--supervise`, the thread `fencefs-parent` notices when the supervisor dies.
 //!

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use crate::cli::cannot;
 use crate::cli::shared::control_client;
 use crate::cli::shared::mountpoint;
-use crate::cli::shared::patience::Task;
 use crate::control::status::Status;
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, Dir, mountinfo};
@@ -23,7 +22,7 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn open(given: &Path) -> Result<Target> {
         // This read has a time limit, and explains a path that is no live mount.
-        control_client::read(given, Task::Status)?;
+        control_client::tell_of_stand_in(&control_client::status(given)?);
         let (directory, mounts) = (mountpoint::resolve(given)?, mountinfo::read()?);
         let mount = mountinfo::containing(&mounts, &directory);
         let is_writable = |store| rustix::fs::access(store, rustix::fs::Access::WRITE_OK).is_ok();

@@ -202,7 +202,7 @@ pub(in crate::cli) struct MountArgs {
     /// Serve the values in this Mooncake storage directory without copying them first. They may be single
     /// files or buckets. A key moves into the store when it is rewritten
     #[arg(long, value_name = "DIR", help_heading = LEGACY)]
-    attach_legacy: Option<PathBuf>,
+    pub(super) attach_legacy: Option<PathBuf>,
     /// Name of Mooncake's data directory inside the directory of --attach-legacy [default: file_per_key_dir]
     #[arg(long, value_name = "NAME", help_heading = LEGACY)]
     legacy_fsdir: Option<PathBuf>,
@@ -448,6 +448,7 @@ impl MountArgs {
         Situation {
             may_lack_drive: self.optional_drive().is_some(),
             bounds_wait: self.max_wait.is_some(),
+            lacks_tenants: false,
             occasion,
         }
     }
@@ -526,7 +527,14 @@ impl MountArgs {
     /// Who keeps the removal requests. Reads the file that says more of it, so it is asked for before the daemon changes
     /// its directory.
     pub(super) fn coordinator(&self) -> Result<Coordinator> {
-        coordinator::read(self.coordinator.clone().unwrap_or_default(), self.coordinator_file.as_deref())
+        let words = self.coordinator.clone().unwrap_or_default();
+        let file = self.coordinator_file.as_deref();
+        // Only the store's daemon may read a pipe, and it also reports a mistake in the file.
+        match self.interim {
+            Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
+            Some(_) => Ok(coordinator::read(words, file).unwrap_or(Coordinator::Local)),
+            None => coordinator::read(words, file),
+        }
     }
 
     fn evict_options(&self) -> Result<EvictOptions> {

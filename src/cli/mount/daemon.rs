@@ -62,8 +62,7 @@ pub(super) fn serve(
     let mut start = Start::new(args, reporter)?;
     let (settings, sizes) = args.daemon_settings(start.continues_mount)?;
     let settings = StoreSettings { attach: args.attach(&start.place.mountpoint)?, ..settings };
-    // The coordinator's file may be a pipe, which only the store's daemon may read.
-    let coordinator = if args.interim.is_some() { Coordinator::Local } else { args.coordinator()? };
+    let coordinator = args.coordinator()?;
     let tenants = PendingTenants::of_daemon(args, start.continues_mount);
     // A port that is taken is found out before the store is touched, unless an interim daemon may need it first.
     let metrics = if start.waits_for_turn { None } else { listen(args)? };
@@ -89,7 +88,7 @@ pub(super) fn serve(
         Daemon { args, reporter, place: &start.place, served: &served, outline: start.outline.clone() };
     daemon.describe(argv);
     let ran = daemon.mount_and_run(start.takeover.take(), metrics, limits);
-    let closed = reporter.during(|| served.removals().close());
+    let closed = reporter.during(|| served.close());
     if closed.is_ok() && !served.is_stand_in() {
         log::info!("the store {} is closed", start.place.store.display());
     }
@@ -215,6 +214,12 @@ impl Daemon<'_> {
 
     fn apply(&self, mount: &Mount, mut limits: Limits) -> Result<InPlace> {
         mount.set_lending(limits.users);
+        if let Coordinator::Etcd(fleet) = &limits.coordinator
+            && let Served::Interim(stand_in) | Served::WithoutDrive(stand_in, ..) = self.served
+            && let Err(e) = stand_in.follow_fleet(fleet)
+        {
+            log::error!("the stand-in does not hear of its fleet's removals: {e}");
+        }
         let in_place = InPlace {
             mailbox: Mailbox::new()?,
             store: Arc::clone(self.store()),
@@ -233,9 +238,9 @@ impl Daemon<'_> {
             supervised::watch_supervisor(self.store(), self.place)?;
         }
         match (self.served, self.outline.clone()) {
-            (Served::Store(_), Some(outline)) => {
+            (Served::Store(removals), Some(outline)) => {
                 let stopper = stopper.clone();
-                outline.keep_up_to_date(self.store(), move || !stopper.has_left())
+                outline.keep_up_to_date(removals, move || !stopper.has_left())
             }
             (Served::Store(_), None) => Ok(()),
             (Served::Interim(_), _) => supervised::end_with_supervisor(),

@@ -13,12 +13,15 @@ use super::drive;
 use crate::cli::{cannot, print};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
+use crate::os::block_progress::BlockDevices;
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
 use crate::store::StoreRoot;
 
 /// A drive hangs if a check has taken this long while the drive has completed no write. The default watchdog waits longer.
 const HANG_LIMIT: Duration = Duration::from_secs(15);
+/// The limit for a drive without statistics, whose silence may be no more than a long writeback.
+const BLIND_HANG_LIMIT: Duration = Duration::from_secs(300);
 
 /// Print why a drive cannot serve a store (started by `mount`)
 #[derive(Debug, Clone, Args)]
@@ -139,7 +142,7 @@ impl Drop for Check {
 
 /// Tells a drive that hangs from one that is only busy.
 pub(super) struct HangClock {
-    device: Option<(u32, u32)>,
+    devices: BlockDevices,
     writes: Option<u64>,
     looked_at: Instant,
     silence: Duration,
@@ -147,9 +150,9 @@ pub(super) struct HangClock {
 
 impl HangClock {
     pub(super) fn start(drive: &Drive) -> HangClock {
-        let device = drive.mount().map(|mount| mount.device);
-        let writes = device.and_then(completed_writes);
-        HangClock { device, writes, looked_at: Instant::now(), silence: Duration::ZERO }
+        let devices = drive.mount().map(|mount| BlockDevices::of(&mount)).unwrap_or_default();
+        let writes = devices.completed_writes();
+        HangClock { devices, writes, looked_at: Instant::now(), silence: Duration::ZERO }
     }
 
     /// Whether the drive has completed no write for the limit. Call it at least every two seconds.
@@ -157,22 +160,16 @@ impl HangClock {
         // A longer gap means that this process was frozen.
         self.silence += self.looked_at.elapsed().min(Duration::from_secs(2));
         self.looked_at = Instant::now();
-        let writes = self.device.and_then(completed_writes);
+        let writes = self.devices.completed_writes();
         if writes != self.writes {
             self.writes = writes;
             self.silence = Duration::ZERO;
         }
-        self.silence >= hang_limit()
+        self.silence >= if writes.is_some() { hang_limit() } else { BLIND_HANG_LIMIT }
     }
 }
 
 fn hang_limit() -> Duration {
     fail::fail_point!("drive.hangs_soon", |_| HANG_LIMIT / 5);
     HANG_LIMIT
-}
-
-/// The fifth field of a block device's statistics. Btrfs shows no such device.
-fn completed_writes((major, minor): (u32, u32)) -> Option<u64> {
-    let statistics = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
-    statistics.split_whitespace().nth(4)?.parse().ok()
 }

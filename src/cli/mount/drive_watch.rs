@@ -1,4 +1,16 @@
 //! `--serve-without-drive`: the threads that notice when a drive stops serving, and when it can serve again.
+//!
+//! # A drive that fails or hangs (docs/reference/operations.md)
+//!
+//! With `--serve-without-drive`, fencefs checks an unused drive every two seconds, and tries a store that did not open
+//! every minute. A drive that fails again within an hour stays unused for 5 seconds. That pause doubles with each further
+//! outage, up to 10 minutes. A reload ends the pause, and so does unmounting the drive.
+//!
+//! - A drive whose devices keep no I/O statistics counts as hung after 5 minutes, instead of 15 seconds.
+//! - Reads and writes that go straight to a hung drive, with passthrough or through a lent descriptor, hang inside the
+//!   kernel. Before Linux 6.9, so do the calls that the daemon had begun. Such a drive needs `umount --lazy`.
+//! - A drive that already hangs at boot can delay the start, and so can an automount of the drive.
+//! - systemd waits 90 seconds for a drive in fstab, unless its line has `x-systemd.device-timeout=`.
 
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock, Weak};
@@ -76,11 +88,11 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
     if writes && drive.mount().zip(device).is_some_and(|(mount, first)| mount.device != first) {
         return Some(format!("another drive was mounted at {}", drive.path.display()));
     }
-    let written = if writes { StoreRoot::probe_disk(&drive.store) } else { Ok(()) };
-    let store = store?;
-    if written.is_err() {
-        store.request_disk_check();
+    // An open store has its own prober. Either wait lasts for as long as the drive hangs.
+    if writes && !store.is_some_and(Store::await_probe) {
+        drop(StoreRoot::probe_disk(&drive.store));
     }
+    let store = store?;
     if let Err(e) = store.require_parts() {
         return Some(e.to_string());
     }
@@ -89,8 +101,8 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
 
-/// Asks the supervisor for a new daemon once the drive works, and tells `stand_in` why it does not. A drive that passes all
-/// its checks is tried only after `pause`.
+/// Asks the supervisor for a new daemon once the drive works, and tells `stand_in` why it does not. The drive is tried only
+/// after `pause`, unless somebody has unmounted or replaced it.
 pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>) -> Result<()> {
     let supervisor = supervised::supervisor()?;
     let stand_in = Arc::downgrade(stand_in);
@@ -106,10 +118,15 @@ pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>)
     };
     spawn(THREAD, move || {
         let mut due = Instant::now() + pause;
+        let mounted = || drive.mount().map(|mount| (mount.id, mount.device));
+        let mut last_mount = mounted();
         while !supervisor.has_ended(CHECK_PAUSE) {
+            if mounted() != last_mount {
+                last_mount = mounted();
+                due = Instant::now();
+            }
             if let Some(cause) = check_patiently(&drive, &report) {
                 report(&cause);
-                due = Instant::now();
             } else if Instant::now() >= due {
                 due = Instant::now() + RETRY_PAUSE;
                 note("the drive works, but no new daemon has taken the mount over yet (the log says why)");

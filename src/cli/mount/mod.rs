@@ -15,6 +15,7 @@ mod outline_file;
 mod reload;
 mod remount;
 mod reporter;
+mod second_mount;
 mod stand_in;
 mod start;
 mod tenants;
@@ -30,7 +31,7 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 use rustix::thread::LinkNameSpaceType;
 
-use super::shared::{mountpoint, shrink_warning};
+use super::shared::{control_client, mountpoint, shrink_warning};
 use super::{Stop, cannot, complain};
 use crate::channels::pipe::Ready;
 use crate::config::Coordinator;
@@ -42,7 +43,7 @@ use crate::os::{fusermount, kernel, memory, other_process};
 use crate::store::StoreRoot;
 use crate::supervision::place::MountPaths;
 use crate::supervision::running_daemon::RunningDaemon;
-use crate::supervision::serving::{Obstacle, Occasion, Server, choose};
+use crate::supervision::serving::{Obstacle, Occasion, Server, Situation, choose};
 use crate::supervision::setup::Setup;
 use crate::supervision::supervisor;
 use args::MountArgs;
@@ -93,7 +94,9 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
         return Err(Stop::Status(2));
     };
     if args.reload {
-        return Ok(reload::run(args, daemon_argv, tenants.as_ref())?);
+        reload::run(args, daemon_argv, tenants.as_ref())?;
+        tell_of_stand_in(args);
+        return Ok(());
     }
     if args.preset.is_some() && !is_root() && !args.no_supervise {
         complain(
@@ -109,7 +112,10 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
     if args.make_mountpoint {
         underlay.make(&args.mountpoint)?;
     }
-    let (place, _) = find_place(args)?;
+    let (place, running) = find_place(args)?;
+    if running.is_none() && args.supervise && args.drive_fault().is_none() {
+        second_mount::refuse(&place)?;
+    }
     check_fuse(args)?;
     underlay.prepare(&place, args.seal_mountpoint);
     if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes
@@ -123,8 +129,16 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
         background::start(&place, daemon_argv)?;
         underlay.commit();
         logging::warn_if_nowhere(args);
+        tell_of_stand_in(args);
     }
     Ok(())
+}
+
+/// Says if the mount that has just started is served by a stand-in.
+fn tell_of_stand_in(args: &MountArgs) {
+    if args.situation(Occasion::NewMount).allows_stand_in() {
+        control_client::ask_for_stand_in(&args.mountpoint);
+    }
 }
 
 /// Moves this process, which has no other thread yet, into the mount namespace that `file` stands for.
@@ -150,20 +164,21 @@ fn try_out(args: &MountArgs) -> Result<()> {
 
 /// Whether the next daemon needs no store that works. Refuses to put a stand-in in the place of a store that does.
 fn needs_no_store(args: &MountArgs) -> Result<bool> {
-    let occasion = if stand_in::of_supervisor().is_some() { Occasion::Restart } else { Occasion::Reload };
-    let has_stand_in = |obstacle| choose(args.situation(occasion), obstacle) == Server::StandIn;
-    if has_stand_in(Obstacle::Refused) {
-        return Ok(true);
-    }
-    let Some(fault) = args.drive_fault() else {
+    let occasion = Occasion::of_reload(stand_in::of_supervisor().is_some());
+    let has_outline = || OutlineFile::of_supervisor().is_some_and(|file| !file.read().is_empty());
+    let fault = args.drive_fault();
+    let lacks_tenants = fault.is_some() && args.tenants.is_none() && !has_outline();
+    let obstacle = match fault {
+        Some(fault) if fault.may_hang || StoreRoot::probe_disk(&args.store).is_err() => Obstacle::Drive,
         // The drive may be a new one.
-        return Ok(has_stand_in(Obstacle::Drive) && !mountpoint::is_store(&args.store));
+        None if !mountpoint::is_store(&args.store) => Obstacle::Drive,
+        // The store's disk works, so whatever keeps the next daemon from it lies in the options.
+        _ => Obstacle::Refused,
     };
-    if !fault.may_hang && StoreRoot::probe_disk(&args.store).is_ok() {
-        return Err(Error::new(Kind::Invalid, fault.cause.clone()));
+    match (choose(Situation { lacks_tenants, ..args.situation(occasion) }, obstacle), fault) {
+        (Server::Store, Some(fault)) => Err(Error::new(Kind::Invalid, fault.cause.clone())),
+        (server, _) => Ok(server == Server::StandIn),
     }
-    // Without an outline, a stand-in has only the declared tenants, and any other tenant's volumes would fail.
-    Ok(args.tenants.is_some() || OutlineFile::of_supervisor().is_some_and(|file| !file.read().is_empty()))
 }
 
 /// Runs the supervisor in this process.

@@ -4,12 +4,13 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::channels::memory;
+use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::os;
 use crate::store::{Outline, Store};
@@ -20,6 +21,8 @@ const THREAD: &str = "fencefs-outline";
 const LEAST_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is at least this many times as long as the update, up to [`LONGEST_PAUSE`].
 const PAUSE_FACTOR: u32 = 500;
+/// The same while removals follow each other.
+const BUSY_PAUSE_FACTOR: u32 = 10;
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
 const LAST_UPDATE_WAIT: Duration = Duration::from_secs(2);
@@ -89,18 +92,26 @@ impl OutlineFile {
     }
 
     /// Updates the outline for as long as the daemon `serves`, since that may crash at any moment.
+    /// Each removal brings an update, so that the outline has the new epoch.
     pub(super) fn keep_up_to_date(
         self: Arc<Self>,
-        store: &Arc<Store>,
+        removals: &Removals,
         serves: impl Fn() -> bool + Send + 'static,
     ) -> Result<()> {
-        let store = Arc::downgrade(store);
+        let store = Arc::downgrade(removals.store());
+        let outcomes = removals.outcomes();
         spawn(THREAD, move || {
             while let Some(store) = store.upgrade().filter(|_| serves()) {
                 let began = Instant::now();
                 self.update(&store, true);
                 drop(store);
-                std::thread::sleep((began.elapsed() * PAUSE_FACTOR).clamp(LEAST_PAUSE, LONGEST_PAUSE));
+                let took = began.elapsed();
+                std::thread::sleep((took * BUSY_PAUSE_FACTOR).min(LEAST_PAUSE));
+                let heard = outcomes.recv_timeout((took * PAUSE_FACTOR).clamp(LEAST_PAUSE, LONGEST_PAUSE));
+                if heard == Err(RecvTimeoutError::Disconnected) {
+                    return;
+                }
+                outcomes.try_iter().for_each(drop);
             }
         })
     }

@@ -1,16 +1,20 @@
 //! Opens the stand-in, a small store in memory that serves while the real one cannot.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::drive::MISSING_BYTES;
 use crate::channels::lock_file;
 use crate::channels::stand_in::StandInDir;
-use crate::config::{Coordinator, DiskAmount, Durability, Quota, StoreSettings};
+use crate::config::{Coordinator, DiskAmount, Durability, EtcdSettings, Quota, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::Result;
+use crate::ledger::{EtcdLedger, Ledger};
 use crate::store::{MissingDrive, MountSizes, Outline, Store, StoreRoot};
+use crate::sync::spawn;
 
 /// The sizes of a stand-in. Its tmpfs is what limits it.
 pub(super) const SIZES: MountSizes = MountSizes {
@@ -27,6 +31,8 @@ const CLOSING_WAIT: Duration = Duration::from_secs(3);
 /// An open stand-in.
 pub(super) struct StandIn {
     pub(super) removals: Arc<Removals>,
+    /// The store until it is closed. The lock is held during a fleet's removal, which no other daemon could finish.
+    open_store: Arc<Mutex<Weak<Store>>>,
     /// The supervisor looks for this descriptor, and the store's path leads through it.
     _dir: StandInDir,
 }
@@ -49,24 +55,75 @@ impl StandIn {
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.stand_in_for(MissingDrive::new(drive.display().to_string(), cause.to_owned()));
-        if is_new && let Err(e) = store.copy_outline(outline) {
+        store.stand_in_for(MissingDrive::new(
+            drive.display().to_string(),
+            cause.to_owned(),
+            !outline.is_empty(),
+        ));
+        if let Err(e) = store.adopt_outline(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
     }
 
-    /// Opens the stand-in for the store at `path`, which is being opened and has this `outline`.
-    pub(super) fn while_opening(path: &Path, outline: &Outline, keep_awake: bool) -> Result<StandIn> {
-        let (stand_in, _) = StandIn::open_earlier_or_new(keep_awake)?;
+    /// Opens the stand-in for the store at `path`, which is being opened. Also returns the `known` outline, brought up to date.
+    pub(super) fn while_opening(
+        path: &Path,
+        known: &Outline,
+        has_attached: bool,
+        keep_awake: bool,
+    ) -> Result<(StandIn, Outline)> {
+        let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.copy_outline(outline)?;
-        store.stand_in_while_opening(path);
+        let removed = StoreRoot::removals_of(path)?;
+        store.stand_in_while_opening(path, &removed, has_attached)?;
+        let outline = match known.with_tenants_of(path)? {
+            // The stand-in reads each of this store's directories at its first use.
+            Some(mut outline) => {
+                outline.note_removals(removed.scopes());
+                store.adopt_tenants(&outline, is_new)?;
+                outline
+            }
+            None => {
+                store.adopt_outline(known, is_new)?;
+                known.clone()
+            }
+        };
         log::warn!(
             "the store {} is still being opened, so gets miss and puts fail until then",
             path.display()
         );
-        Ok(stand_in)
+        Ok((stand_in, outline))
+    }
+
+    /// Has the stand-in drop its values at each removal in its fleet. It is no member, so no removal waits for it.
+    pub(super) fn follow_fleet(&self, settings: &EtcdSettings) -> Result<()> {
+        let ledger = EtcdLedger::new(settings)?;
+        let open_store = Arc::clone(&self.open_store);
+        spawn("fencefs-observe", move || {
+            let mut known = None;
+            loop {
+                let heard = ledger.removals_since(known);
+                let open = open_store.lock();
+                let Some(stand_in) = open.upgrade() else { return };
+                match heard {
+                    Ok(Some((highest, removed))) => match stand_in.raise_epochs(&removed) {
+                        Ok(()) => known = Some(highest),
+                        Err(e) => log::error!("cannot carry out a removal in the stand-in: {e}"),
+                    },
+                    Ok(None) => {}
+                    Err(e) => log::debug!("the stand-in cannot ask for its fleet's removals: {e}"),
+                }
+                drop((stand_in, open));
+                std::thread::sleep(ledger.poll_every().unwrap_or_default());
+            }
+        })
+    }
+
+    /// Closes the stand-in, once a removal that is under way in it has ended.
+    pub(super) fn close(&self) -> Result<()> {
+        *self.open_store.lock() = Weak::new();
+        self.removals.close()
     }
 
     /// Also returns whether the stand-in is new. A daemon that is stuck on a drive keeps the earlier one locked.
@@ -90,8 +147,11 @@ impl StandIn {
         }
         let root = StoreRoot::lock_unmounted(dir.path())?;
         let removals =
-            Removals::open_without_keeper(root, &settings, &Coordinator::Local, &mut |_, _| {}, |_| Ok(()))?;
-        Ok(StandIn { removals, _dir: dir })
+            Removals::open_without_keeper(root, &settings, &Coordinator::Local, &mut |_, _| {}, |_, _| {
+                Ok(())
+            })?;
+        let open_store = Arc::new(Mutex::new(Arc::downgrade(removals.store())));
+        Ok(StandIn { removals, open_store, _dir: dir })
     }
 }
 
@@ -104,13 +164,12 @@ pub(super) fn take_over(store: &Arc<Store>, dir: StandInDir, outline: &Outline) 
         Ok(stand_in) => stand_in,
         Err(e) => {
             log::warn!("{LOST}: {e}");
-            return store.replace_superseded(None);
+            return store.change_back(None, outline);
         }
     };
-    store.take_over_directories(stand_in.removals.store(), outline);
-    let replaced = store.replace_superseded(Some(stand_in.removals.store()));
-    if let Err(e) = stand_in.removals.close() {
+    let carried = store.change_back(Some(stand_in.removals.store()), outline);
+    if let Err(e) = stand_in.close() {
         log::debug!("cannot close the stand-in: {e}");
     }
-    replaced
+    carried
 }

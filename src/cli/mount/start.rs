@@ -8,6 +8,7 @@ use super::drive_check::Drive;
 use super::drive_watch::{self, WatchedStore};
 use super::outline_file::OutlineFile;
 use super::reporter::Reporter;
+use super::second_mount;
 use super::stand_in::{self, StandIn};
 use crate::channels::launch::{self, Outage};
 use crate::channels::lock_file::ProgressNote;
@@ -19,7 +20,7 @@ use crate::fuse::{MakeDirectory, Takeover};
 use crate::os::mountinfo::MountEntry;
 use crate::store::{NodeId, Outline, ROOT, Store, StoreRoot};
 use crate::supervision::place::MountPaths;
-use crate::supervision::serving::{Obstacle, Occasion, RETRY_PAUSE, Server, choose};
+use crate::supervision::serving::{Obstacle, Occasion, RETRY_PAUSE, Server, Situation, choose};
 use crate::supervision::setup::Audience;
 use crate::supervision::supervised;
 
@@ -33,7 +34,7 @@ pub(super) struct Start<'a> {
     pub(super) waits_for_turn: bool,
     /// The store has served this mount before. For a drive that has come back, the mount is a new one.
     pub(super) continues_mount: bool,
-    occasion: Occasion,
+    situation: Situation,
     drive: Option<Drive>,
     /// Set if the mount can have a stand-in, and its supervisor keeps an outline.
     pub(super) outline: Option<Arc<OutlineFile>>,
@@ -54,6 +55,13 @@ impl Served {
         match self {
             Served::Store(removals) => removals,
             Served::Interim(stand_in) | Served::WithoutDrive(stand_in, ..) => &stand_in.removals,
+        }
+    }
+
+    pub(super) fn close(&self) -> Result<()> {
+        match self {
+            Served::Store(removals) => removals.close(),
+            Served::Interim(stand_in) | Served::WithoutDrive(stand_in, ..) => stand_in.close(),
         }
     }
 
@@ -82,13 +90,10 @@ impl<'a> Start<'a> {
         let continues_mount =
             turn.unwrap_or(takeover.as_ref().is_some_and(Takeover::continues_mount) && !follows_stand_in);
         let was_served = args.connection().is_some_and(|connection| connection.was_served());
-        let occasion = match launch::flag(launch::APPLIES_TENANTS) {
-            _ if !was_served && !follows_stand_in => Occasion::NewMount,
-            Some(true) if continues_mount => Occasion::Reload,
-            _ => Occasion::Restart,
-        };
+        let is_requested = continues_mount && launch::flag(launch::APPLIES_TENANTS) == Some(true);
+        let situation = args.situation(Occasion::of_daemon(was_served || follows_stand_in, is_requested));
         let drive = args.drive_to_check();
-        let may_have_stand_in = args.connection().is_some() && (drive.is_some() || args.max_wait.is_some());
+        let may_have_stand_in = args.connection().is_some() && situation.allows_stand_in();
         let outline = may_have_stand_in.then(OutlineFile::of_supervisor).flatten();
         if args.max_wait.is_some() && outline.is_none() {
             log::warn!(
@@ -103,7 +108,7 @@ impl<'a> Start<'a> {
             takeover,
             waits_for_turn,
             continues_mount,
-            occasion,
+            situation,
             drive,
             outline,
             watched: None,
@@ -115,34 +120,34 @@ impl<'a> Start<'a> {
         if self.args.interim.is_some() {
             return self.open_interim(settings.keep_awake);
         }
-        let Some(drive) = self.drive.clone() else {
-            return self.open_store(settings, coordinator).map(Served::Store);
-        };
-        let outage = match self.args.drive_fault() {
-            Some(fault) => Outage::of_environment()
-                .unwrap_or(Outage { cause: fault.cause.clone(), pause: Duration::ZERO }),
+        let (obstacle, error, pause) = match self.args.drive_fault() {
+            Some(fault) => {
+                let pause = Outage::of_environment().map_or(Duration::ZERO, |outage| outage.pause);
+                (Obstacle::Drive, Error::new(Kind::Invalid, fault.cause.clone()), pause)
+            }
             None => match self.open_store(settings, coordinator) {
                 Ok(removals) => return Ok(Served::Store(removals)),
-                Err(e) => match choose(self.args.situation(self.occasion), obstacle_of(&e)) {
-                    Server::Store => return Err(e),
-                    Server::StandIn => Outage { cause: e.to_string(), pause: RETRY_PAUSE },
-                },
+                Err(e) => (obstacle_of(&e), e, RETRY_PAUSE),
             },
+        };
+        let (Server::StandIn, Some(drive)) = (choose(self.situation, obstacle), self.drive.clone()) else {
+            return Err(error);
         };
         self.watched = None;
         self.reporter.leave_store_alone();
         self.take_turn()?;
         let stand_in =
-            StandIn::for_drive(&drive.path, &outage.cause, &self.last_outline(), settings.keep_awake)?;
+            StandIn::for_drive(&drive.path, &error.to_string(), &self.last_outline(), settings.keep_awake)?;
         self.make_directories_on_use();
-        Ok(Served::WithoutDrive(stand_in, drive, outage.pause))
+        Ok(Served::WithoutDrive(stand_in, drive, pause))
     }
 
     fn open_interim(&mut self, keep_awake: bool) -> Result<Served> {
         let known = Some(self.last_outline()).filter(|outline| !outline.is_empty());
         let known = known.unwrap_or_else(|| Arc::new(Outline::saved_in(&self.place.store)));
-        let outline = known.with_tenants_of(&self.place.store)?;
-        let stand_in = StandIn::while_opening(&self.place.store, &outline, keep_awake)?;
+        let has_attached = self.args.attach_legacy.is_some();
+        let (stand_in, outline) =
+            StandIn::while_opening(&self.place.store, &known, has_attached, keep_awake)?;
         if let Some(file) = &self.outline {
             file.write(outline);
         }
@@ -175,7 +180,15 @@ impl<'a> Start<'a> {
             let is_in_the_way = |m: &MountEntry| self.args.handed.is_none() && !self.place.is_replaced(m);
             let store = &self.place.store;
             let root = closing::wait_telling(store, is_in_the_way, tell, || StoreRoot::lock(store))?;
-            Removals::open_without_keeper(root, settings, coordinator, &mut tell_all, |store| {
+            if !self.continues_mount {
+                second_mount::refuse_claimed(&self.place)?;
+            }
+            root.continue_epochs(&self.last_outline().epochs())?;
+            Removals::open_without_keeper(root, settings, coordinator, &mut tell_all, |store, catch_up| {
+                stall!("start.opened");
+                if stand_in::of_supervisor().is_some() {
+                    catch_up();
+                }
                 self.follow_stand_in(store)
             })
         })
@@ -183,16 +196,14 @@ impl<'a> Start<'a> {
 
     /// Takes the connection, and gives the recovered store what programs have made or used without it.
     fn follow_stand_in(&mut self, store: &Arc<Store>) -> Result<()> {
-        stall!("start.opened");
         self.take_turn()?;
         let outline = self.last_outline();
         if outline.is_of_another(store) {
-            store.continue_outline(&outline);
             self.make_directories_on_use();
         }
         match self.takeover.as_ref().and_then(|_| stand_in::of_supervisor()) {
             Some(dir) => stand_in::take_over(store, dir, &outline)?,
-            None => store.replace_superseded(None)?,
+            None => store.change_back(None, &outline)?,
         }
         if self.outline.is_none()
             && let Err(e) = store.save_outline(None)
@@ -225,7 +236,7 @@ impl<'a> Start<'a> {
     fn make_directories_on_use(&mut self) {
         let make = |store: &Arc<Store>, parent: NodeId, name: &[u8]| {
             if parent != ROOT
-                && let Err(e) = store.make_implied(parent, name)
+                && let Err(e) = store.recall_directory(parent, name)
             {
                 log::debug!("cannot make a directory that a program is using: {e}");
             }

@@ -37,13 +37,18 @@ pub(in crate::cli) fn wait_telling<T>(
         let mounts = mountinfo::read()?;
         let of_it = |m: &&MountEntry| m.is_of(store) && is_in_the_way(m);
         if let Some(mount) = mounts.iter().find(of_it) {
-            let (there, word) = (mount.mountpoint.display(), shell_word(&mount.mountpoint));
-            let why = format!("{locked}: it is mounted at {there} (fencefs umount {word})");
-            return Err(Error::new(Kind::Locked, why));
+            return Err(mounted_at(&locked, mount));
         }
         if limit.is_over(&mut tell) {
             return Err(locked);
         }
         std::thread::sleep(Duration::from_millis(50));
     }
+}
+
+/// Adds to the error of a locked store where that store is mounted.
+pub(in crate::cli) fn mounted_at(locked: &Error, mount: &MountEntry) -> Error {
+    let there = mount.mountpoint.display();
+    let word = shell_word(&mount.mountpoint);
+    Error::new(Kind::Locked, format!("{locked}: it is mounted at {there} (fencefs umount {word})"))
 }

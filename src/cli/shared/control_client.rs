@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -78,7 +79,7 @@ impl ControlClient {
     ) -> Result<Reply<T>> {
         self.relay.say(line)?;
         match self.relay.hear_while(limit, &self.mountpoint, advances)? {
-            Ok(reply) => Reply::parse(&reply),
+            Ok(reply) => Reply::parse(&reply).inspect(|reply| _ = tell_of_stand_in(&reply.object)),
             Err(e) if e.raw_os_error() == Some(0) => {
                 let sentence =
                     format!("the daemon at {} gave no reply to {line:?}", self.mountpoint.display());
@@ -161,6 +162,23 @@ impl<T: DeserializeOwned> Reply<T> {
             if ["", error, why].contains(&code.as_str()) { String::new() } else { format!(" ({code})") };
         Err(Error::new(Kind::Invalid, format!("{doing}: {why}{code}")))
     }
+}
+
+/// Says on stderr if a reply or a status comes from a stand-in, and returns whether it does.
+pub(in crate::cli) fn tell_of_stand_in(sent: &Value) -> bool {
+    static TOLD: Once = Once::new();
+    let Some(reason) = sent["stand_in"].as_str() else { return false };
+    TOLD.call_once(|| complain(&format!("warning: a stand-in answers in place of the store: {reason}")));
+    if let Some(warning) = sent["warning"].as_str() {
+        complain(&format!("warning: {warning}"));
+    }
+    true
+}
+
+/// The same for a command that reads no reply. It asks the mount for its status.
+pub(in crate::cli) fn ask_for_stand_in(mountpoint: &Path) -> bool {
+    let status = read_in_time(mountpoint, Task::Status).and_then(|text| parse_status(&text));
+    status.is_ok_and(|status| tell_of_stand_in(&status))
 }
 
 /// Reads the members of `T` from what a daemon has sent.

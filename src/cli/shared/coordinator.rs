@@ -82,6 +82,11 @@ fn is_lasting(path: &Path) -> bool {
         && !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|of_process| path.starts_with(of_process))
 }
 
+/// Whether [`read`] leaves the coordinator's file, if there is one, for another reader.
+pub(in crate::cli) fn can_be_read_twice(words: &CoordinatorWords, file: Option<&Path>) -> bool {
+    file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_lasting(&path))
+}
+
 fn read_once(mut words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
     let of_file = |e: Error| match file {
         Some(path) => e.context(path.display()),

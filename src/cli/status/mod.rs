@@ -91,6 +91,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
     }
     if args.sizing {
         let status = control_client::status(&args.mountpoint)?;
+        control_client::tell_of_stand_in(&status);
         return Ok(print(sizing::shown(&status, args.json)?)?);
     }
     if args.watch && !args.json && watch::is_possible() {

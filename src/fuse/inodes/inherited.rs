@@ -13,12 +13,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use parking_lot::RwLock;
 
 use super::incarnation::Incarnation;
 use super::lines::{JournalPlace, cookies_of};
 use super::places::{Places, Position};
+use super::searches::Searches;
 use crate::percent::{decode, encode};
 use crate::store::{NodeId, ROOT, Store};
 use crate::tables::SplitMap;
@@ -92,6 +93,8 @@ pub(in crate::fuse) struct InheritedInodes {
     pub(in crate::fuse) vacated: Vec<(NodeId, Box<[u8]>)>,
     /// The thread and the flags of each open that the earlier daemon sent into a retry.
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
+    /// The searches that a stand-in passes on, since only the store can judge them.
+    pub(super) searches: Searches,
 }
 
 /// What stands at a place now.
@@ -141,8 +144,20 @@ impl InheritedInodes {
             cookies: cookies_of(text),
             vacated: Vec::new(),
             refused_opens: notes.refused_opens,
+            searches: Searches::default(),
         };
+        let mut closed = HashSet::new();
+        if store.is_stand_in() {
+            known.searches = notes.searches;
+        } else if notes.searches.count() > 0 {
+            closed = known.closed_to(&notes.searches);
+            known.strike_children(|parent| closed.contains(&parent));
+        }
         for (number, place) in notes.files {
+            let is_struck = || place.parent != ROOT.0 && known.adopt(place.parent).is_none();
+            if closed.contains(&place.parent) || !closed.is_empty() && is_struck() {
+                continue;
+            }
             match find(store, top, &known.places, (place.parent, &place.word)) {
                 Some(id) => _ = known.files.insert(number, id),
                 None if known.make_missing.is_some() => {
@@ -153,6 +168,29 @@ impl InheritedInodes {
         }
         known.vacated = notes.origins.into_iter().filter_map(|at| known.free_name(at)).collect();
         known
+    }
+
+    /// The directories that a stand-in has opened to a user whom the store does not admit.
+    fn closed_to(&self, searches: &Searches) -> HashSet<u64> {
+        let stored = |number| match number == ROOT.0 {
+            true => Some(self.top),
+            false => {
+                find(&self.store, self.top, &self.places, self.places.place(self.places.of_number(number)?))
+            }
+        };
+        let mut closed = HashSet::new();
+        for (number, user) in searches.iter() {
+            if stored(number).is_some_and(|dir| !self.store.may_search(user, dir)) {
+                closed.insert(number);
+            }
+        }
+        if !closed.is_empty() {
+            log::warn!(
+                "the stand-in has admitted users to directories that the store closes to them, so working directories and \
+                 volumes below those now fail with ESTALE (restart their programs)"
+            );
+        }
+        closed
     }
 
     fn free_name(&self, at: Position) -> Option<(NodeId, Box<[u8]>)> {

@@ -21,10 +21,11 @@ use super::Inodes;
 use super::inherited::State;
 use super::lines::{self, JournalPlace, Line};
 use super::places::Position;
+use super::searches::Searches;
 use crate::error::Result;
 use crate::fuse::writes::EntryName;
 use crate::long_step::{LongStep, Phase};
-use crate::store::{NOWHERE, NodeId};
+use crate::store::{NOWHERE, NodeId, User};
 
 /// The file begins with the place of the text in it. So a text is replaced whole or not at all.
 const HEAD_BYTES: u64 = 8;
@@ -45,6 +46,7 @@ pub(super) struct Journal {
     cached: Option<BTreeSet<NodeId>>,
     /// Directories that are changing their place. No line is repeated meanwhile, since it might name the old place.
     moving: usize,
+    pub(super) searches: Searches,
     rewrite: Option<Rewrite>,
     /// The last line is written, so the background thread must add none.
     has_ended: bool,
@@ -101,6 +103,7 @@ impl Journal {
             directories: BTreeSet::new(),
             cached: None,
             moving: 0,
+            searches: Searches::default(),
             rewrite: None,
             has_ended: false,
         }
@@ -201,6 +204,9 @@ impl Inodes {
                 }
             }
         }
+        if is_whole {
+            lines.extend(journal.searches.iter().map(|(dir, user)| Line::Searched(dir, user.clone())));
+        }
         journal.write(&lines);
         match is_whole {
             true => journal.begin_at(rewrite.begin),
@@ -212,7 +218,8 @@ impl Inodes {
     fn shorten(&self, journal: &mut Journal) {
         let inherited = self.inherited.count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
-        let is_due = journal.lines > 2 * (journal.directories.len() + inherited + cached) + MOST_IDLE_LINES;
+        let current = journal.directories.len() + journal.searches.count() + inherited + cached;
+        let is_due = journal.lines > 2 * current + MOST_IDLE_LINES;
         if (is_due || journal.rewrite.is_some()) && journal.moving == 0 {
             self.rewrite_some(journal);
         }
@@ -266,6 +273,13 @@ impl Inodes {
         }
     }
 
+    /// Notes that a stand-in is about to look up a name in `dir` for a user.
+    pub(in crate::fuse) fn note_search(&self, dir: NodeId, user: User) {
+        let Some(mut journal) = self.lock_journal() else { return };
+        let line = journal.searches.add(self.number(dir).0, user);
+        journal.write(line.as_slice());
+    }
+
     /// Notes a directory whose number the kernel is about to get.
     pub(in crate::fuse) fn note_directory(&self, id: NodeId) {
         let Some(mut journal) = self.lock_journal() else { return };
@@ -284,7 +298,9 @@ impl Inodes {
 
     fn strike(&self, journal: &mut Journal, id: NodeId) {
         if journal.directories.remove(&id) || self.inherited.note_deleted(id) {
-            journal.write(&[Line::Gone(self.number(id).0)]);
+            let number = self.number(id).0;
+            journal.searches.forget(number);
+            journal.write(&[Line::Gone(number)]);
         }
     }
 

@@ -5,6 +5,7 @@ use std::fmt;
 
 use super::incarnation::Incarnation;
 use crate::percent::encode;
+use crate::store::User;
 
 /// Where a number stands: below another number, under a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub(super) enum Line<'a> {
     Cached(u64),
     /// A thread's open with these flags was answered with ESTALE.
     Refused { tid: u32, flags: i32 },
+    /// A stand-in has let this user look up a name in the directory.
+    Searched(u64, User),
 }
 
 /// The numbers of all inodes that the kernel may have, if it lacks the epoch.
@@ -67,6 +70,10 @@ impl fmt::Display for Line<'_> {
             Line::Gone(number) => return writeln!(f, "x {number}"),
             Line::Cached(number) => return writeln!(f, "k {number}"),
             Line::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
+            Line::Searched(number, User { uid, groups }) => {
+                let groups: String = groups.iter().map(|gid| format!(" {gid}")).collect();
+                return writeln!(f, "s {number} {uid}{groups}");
+            }
             Line::Moving(number, place) => ('m', number, place),
             Line::At(number, place) => (if place.is_directory { 'd' } else { 'f' }, number, place),
         };
@@ -84,6 +91,13 @@ impl Line<'_> {
             ("k", None, None) => Some(Line::Cached(number)),
             ("r", Some(flags), None) => {
                 Some(Line::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
+            }
+            ("s", Some(uid), groups) => {
+                let groups = groups.unwrap_or_default().split_whitespace().map(|gid| gid.parse().ok());
+                Some(Line::Searched(
+                    number,
+                    User { uid: uid.parse().ok()?, groups: groups.collect::<Option<_>>()? },
+                ))
             }
             ("d" | "f" | "m", Some(parent), Some(word)) => {
                 let place = JournalPlace {
@@ -116,7 +130,11 @@ mod tests {
         let file = JournalPlace { is_directory: false, ..place(far, "\u{e9}\u{0}") };
         let lines =
             [at(far, 1, "a b\n%2F"), Line::At(2, file), Line::Moving(7, place(1, "b")), Line::Gone(far)];
-        for line in lines.into_iter().chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }]) {
+        let searches =
+            [User::ANYBODY, User { uid: 7, groups: vec![8, 9] }].map(|user| Line::Searched(far, user));
+        for line in
+            lines.into_iter().chain(searches).chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }])
+        {
             let text = line.to_string();
             assert_eq!((text.lines().count(), Line::parse(&text)), (1, Some(line)));
             assert_eq!(Line::parse(text.trim_end()), None, "cut off");

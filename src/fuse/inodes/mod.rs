@@ -5,6 +5,7 @@ pub(super) mod inherited;
 pub(super) mod journal;
 pub(super) mod lines;
 pub(super) mod places;
+mod searches;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -58,13 +59,15 @@ impl Inodes {
     ) -> Result<Self> {
         let text = journal::read(&file)
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
-        let inherited = InheritedInodes::read(store, top, &text, make_missing);
+        let mut inherited = InheritedInodes::read(store, top, &text, make_missing);
         drop(text);
         // An interim daemon lists nothing, so a listing that has begun goes on under the next daemon.
         let keeps_cookies = store.keeps_cookies() || store.opening_store().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
         let highest_slot = AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 });
-        let journal = Some(Mutex::new(Journal::new(file)));
+        let mut journal = Journal::new(file);
+        journal.searches = std::mem::take(&mut inherited.searches);
+        let journal = Some(Mutex::new(journal));
         let inodes =
             Inodes { store: Arc::clone(store), top, incarnation, highest_slot, cookies, inherited, journal };
         inodes.begin_journal();

@@ -10,6 +10,7 @@ use std::ops::Range;
 use hashbrown::DefaultHashBuilder;
 
 use super::lines::{JournalPlace, Line};
+use super::searches::Searches;
 use crate::long_step::{LongStep, Phase};
 
 const LINES_PER_REPORT: usize = 1 << 14;
@@ -55,6 +56,7 @@ pub(super) struct Notes<'a> {
     /// Where moves began.
     pub(super) origins: Vec<Position>,
     pub(super) refused_opens: Vec<(u32, i32)>,
+    pub(super) searches: Searches,
 }
 
 impl Places {
@@ -101,6 +103,7 @@ impl Places {
                 }
             }
             Line::Refused { tid, flags } => notes.refused_opens.push((tid, flags)),
+            Line::Searched(number, user) => _ = notes.searches.add(number, user),
             Line::Cached(_) => {}
         }
     }

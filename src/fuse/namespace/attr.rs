@@ -119,7 +119,7 @@ impl Fs {
 
     /// How long the kernel may remember a node: never past the end of its time.
     fn cache_ttl(&self, id: NodeId) -> Duration {
-        if self.opening.is_some() || self.is_listed_early(id) || self.expects_retry_in(id) {
+        if self.stand_in.is_some() || self.is_listed_early(id) || self.expects_retry_in(id) {
             return NO_CACHE;
         }
         self.store.time_left(id).map_or(CACHE_TTL, |left| left.saturating_sub(CLOCK_TICK).min(CACHE_TTL))

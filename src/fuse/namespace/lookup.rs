@@ -85,7 +85,7 @@ impl Fs {
             None => {}
         }
         // While the name is being created, the next close may change what it leads to.
-        let ttl = if creating.is_empty() && self.opening.is_none() { CACHE_TTL } else { NO_CACHE };
+        let ttl = if creating.is_empty() && self.stand_in.is_none() { CACHE_TTL } else { NO_CACHE };
         let mut child = self.store.child(dir, name);
         while let Some(id) = child.filter(|id| !self.store.has_expired(*id)) {
             match self.entry_of(who, id) {

@@ -15,4 +15,4 @@ mod retain;
 pub(super) mod set_id;
 pub(super) mod setattr;
 mod subject;
-mod xattr;
+pub(super) mod xattr;

@@ -23,6 +23,7 @@
 //! If the store is on ext4, a key's name and all its attributes must fit together in one block of the
 //! filesystem. An attribute that does not fit fails with ENOSPC.
 
+use std::ffi::OsStr;
 use std::sync::Arc;
 
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
@@ -32,6 +33,7 @@ use super::group_directories::GROUP_DIRECTORIES;
 use super::set_id;
 use super::setattr::UNCHANGED;
 use super::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
+use crate::control::stand_in::Attribute;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::{Answer, errno};
@@ -49,6 +51,17 @@ const TTL: &str = "user.fencefs.ttl";
 const RETAIN: &str = "user.fencefs.retain";
 const ACL_ACCESS: &str = "system.posix_acl_access";
 const ACL_DEFAULT: &str = "system.posix_acl_default";
+
+/// The kind of an attribute, for the stand-in's table.
+pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> Attribute {
+    match name.to_str().unwrap_or_default() {
+        PIN => Attribute::Pin,
+        RETAIN => Attribute::Retention,
+        "user.fencefs.epoch" => Attribute::Epoch,
+        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES | GROUP_DIRECTORIES => Attribute::Setting,
+        _ => Attribute::Other,
+    }
+}
 
 fn unset() -> Error {
     Error::new(Kind::NoAttribute, "no such attribute")

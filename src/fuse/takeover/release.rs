@@ -197,7 +197,7 @@ impl ReleasePlan {
         let root = Arc::new(root);
         self.empty_large_cache(&fs, mountpoint, connection);
         fs.store.prepare_hand_over();
-        let drain_wait = if fs.opening.is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
+        let drain_wait = if fs.store.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
         let deadline = Instant::now() + drain_wait;
         loop {
             fs.gate.close();

@@ -316,7 +316,12 @@ impl EtcdLedger {
     }
 
     /// What a key names behind its kind; none where it is not the ledger's.
-    fn parse_key<T>(&self, kind: &str, entry: &KeyValue, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+    pub(super) fn parse_key<T>(
+        &self,
+        kind: &str,
+        entry: &KeyValue,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Option<T> {
         let named = self.keys.rest(kind, &entry.key.0).and_then(parse);
         if named.is_none() {
             self.pass_over(entry);

@@ -13,6 +13,7 @@ mod liveness;
 mod members;
 pub(super) mod membership;
 mod neighbours;
+mod observer;
 mod pace;
 mod roster;
 mod rows;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::superseded::{OpeningStore, Writer};
+use super::superseded::OpeningStore;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Timespec};
@@ -45,13 +45,15 @@ pub(crate) struct DiskFailure {
 pub(crate) struct MissingDrive {
     /// Where the drive should be mounted.
     pub(crate) path: String,
+    /// Whether the store has served this mount, so that the stand-in has its tenants' epochs.
+    pub(crate) knows_epochs: bool,
     failure: Mutex<DiskFailure>,
 }
 
 impl MissingDrive {
-    pub(crate) fn new(path: String, cause: String) -> MissingDrive {
+    pub(crate) fn new(path: String, cause: String, knows_epochs: bool) -> MissingDrive {
         let failure = DiskFailure { errno: libc::ENODEV, cause, since_ms: Timespec::now().millis() };
-        MissingDrive { path, failure: Mutex::new(failure) }
+        MissingDrive { path, knows_epochs, failure: Mutex::new(failure) }
     }
 
     pub(in crate::store) fn failure(&self) -> DiskFailure {
@@ -96,7 +98,7 @@ struct State {
 #[derive(Default)]
 pub(in crate::store) struct Health {
     state: Mutex<State>,
-    /// Set if the store stands in for one that is being opened (`namespace/stand_in.rs`).
+    /// Set if the store stands in for one that is being opened (`namespace/stand_in/`).
     pub(in crate::store) opening: OnceLock<OpeningStore>,
     /// Set if the store stands in for a drive that cannot serve.
     pub(in crate::store) missing_drive: OnceLock<MissingDrive>,
@@ -113,9 +115,9 @@ impl Health {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
-    /// In the stand-in of a store that is being opened, notes that a key is about to be renamed or unlinked.
+    /// In the stand-in of a store that is being opened, notes that a key is about to be written, renamed or unlinked.
     pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key, Writer::UNKNOWN, true))
+        self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key))
     }
 
     pub(in crate::store) fn is_failed(&self) -> bool {

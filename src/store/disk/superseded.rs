@@ -1,134 +1,96 @@
 //! The file `superseded`, in which a stand-in lists the keys that it has written or unlinked.
 //!
-//! The file lies in the real store, so that whichever daemon opens that next drops the older values. Each entry names its
-//! writer, because only the real store knows whether that user may change the key.
+//! The file lies in the real store, so that whichever daemon opens that next drops the older values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::io::Write;
-use std::num::NonZeroUsize;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use lru::LruCache;
 use parking_lot::Mutex;
 
-use crate::error::{Error, Result};
-use crate::format::layout;
+use crate::error::{Error, Kind, Result};
+use crate::format::layout::{self, Shards};
 use crate::key::{Key, Tenant};
+use crate::ledger::Applied;
 use crate::os::{self, Dir};
 use crate::percent::{decode, encode};
 
-/// For how many keys the last writer is remembered until the change is made.
-const EXPECTED_CHANGES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+/// The most keys that are listed for one tenant. Clients wait while their values are dropped.
+const MOST_KEYS: usize = 4096;
 
-/// A user who has changed a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Writer {
-    pub(crate) uid: u32,
-    pub(crate) groups: Vec<u32>,
-}
-
-impl Writer {
-    /// A user who has only the rights of all others.
-    pub(in crate::store) const UNKNOWN: Writer = Writer { uid: u32::MAX, groups: Vec::new() };
-    pub(crate) const ROOT: Writer = Writer { uid: 0, groups: Vec::new() };
-}
-
-/// A key of the file, with all who have changed it.
-#[derive(Debug, PartialEq, Eq)]
-pub(in crate::store) struct Superseded {
-    pub(in crate::store) tenant: Tenant,
-    pub(in crate::store) key: Key,
-    pub(in crate::store) writers: Vec<Writer>,
-}
+pub(in crate::store) type KeysByTenant = BTreeMap<Tenant, HashSet<Key>>;
 
 /// A store that another process is opening, as its stand-in sees it.
 #[derive(Debug)]
 pub(in crate::store) struct OpeningStore {
-    path: PathBuf,
-    /// By [`name_of`] their keys.
-    writers: Mutex<LruCache<String, Writer>>,
+    pub(in crate::store) path: PathBuf,
+    /// What the paths of its records depend on. `None` for a store that was still being created.
+    pub(in crate::store) layout: Option<(Shards, Applied)>,
+    /// The store also serves a Mooncake directory, whose values have no records.
+    pub(in crate::store) has_attached: bool,
+    /// Held while the stand-in makes one of the store's directories.
+    pub(in crate::store) learning: Mutex<()>,
+    listed: Mutex<KeysByTenant>,
 }
 
 impl OpeningStore {
-    pub(in crate::store) fn new(path: &Path) -> OpeningStore {
-        OpeningStore { path: path.to_owned(), writers: Mutex::new(LruCache::new(EXPECTED_CHANGES)) }
+    pub(in crate::store) fn new(
+        path: &Path,
+        layout: Option<(Shards, Applied)>,
+        has_attached: bool,
+    ) -> OpeningStore {
+        let listed = keys(&std::fs::read(path.join(layout::SUPERSEDED)).unwrap_or_default()).into();
+        OpeningStore { path: path.to_owned(), layout, has_attached, learning: Mutex::default(), listed }
     }
 
-    pub(in crate::store) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Notes who is about to change a key.
-    pub(in crate::store) fn expect(&self, tenant: &Tenant, key: &Key, writer: Writer) {
-        self.writers.lock().put(name_of(tenant, key), writer);
-    }
-
-    /// Lists a key, with its expected writer or else the `assumed` one. With `is_durable`, the entry survives a power loss.
-    pub(in crate::store) fn supersede(
-        &self,
-        tenant: &Tenant,
-        key: &Key,
-        assumed: Writer,
-        is_durable: bool,
-    ) -> Result<()> {
+    /// Lists a key durably.
+    pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        match self.listed.lock().get(tenant) {
+            Some(keys) if keys.contains(key) => return Ok(()),
+            Some(keys) if keys.len() >= MOST_KEYS => {
+                let why = format!("a tenant can write only {MOST_KEYS} keys while the store is being opened");
+                return Err(Error::new(Kind::NoSpace, why));
+            }
+            _ => {}
+        }
         let list = self.path.join(layout::SUPERSEDED);
         let failed = |e| Error::os(format!("cannot write {}", list.display()), e);
         // A store that is still being created has no values, and its directory must stay empty.
         if !self.path.join(layout::SUPERBLOCK).try_exists().map_err(failed)? {
             return Ok(());
         }
-        let name = name_of(tenant, key);
-        let writer = self.writers.lock().get(&name).cloned().unwrap_or(assumed);
         let mut options = File::options();
         options.append(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let mut file = options.open(&list).map_err(failed)?;
-        file.write_all(entry(&name, &writer).as_bytes()).map_err(failed)?;
-        if is_durable {
-            os::sync_data(&file)?;
-            Dir::open_root(&self.path)?.sync()?;
-        }
+        file.write_all(entry(tenant, key).as_bytes()).map_err(failed)?;
+        os::sync_data(&file)?;
+        Dir::open_root(&self.path)?.sync()?;
+        self.listed.lock().entry(tenant.clone()).or_default().insert(key.clone());
         Ok(())
     }
 }
 
-fn name_of(tenant: &Tenant, key: &Key) -> String {
-    format!("{tenant}/{}", encode(key.as_bytes()))
-}
-
 /// An entry has a mark at both ends, so one that was cut off neither names another key nor spoils the next entry.
-fn entry(name: &str, writer: &Writer) -> String {
-    let groups: String = writer.groups.iter().map(|gid| format!(" {gid}")).collect();
-    format!("\n{name} {}{groups};", writer.uid)
+/// Version 0.6 reads the 0 as the writer's user ID.
+fn entry(tenant: &Tenant, key: &Key) -> String {
+    format!("\n{tenant}/{} 0;", encode(key.as_bytes()))
 }
 
-fn parse_entry(line: &str) -> Option<(&str, Writer)> {
-    let mut words = line.strip_suffix(';')?.split(' ');
-    let name = words.next()?;
-    let uid = words.next()?.parse().ok()?;
-    let groups = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
-    Some((name, Writer { uid, groups }))
-}
-
-fn parse_name(name: &str, writers: Vec<Writer>) -> Option<Superseded> {
+fn parse_entry(line: &str) -> Option<(Tenant, Key)> {
+    let (name, _ids) = line.strip_suffix(';')?.split_once(' ')?;
     let (tenant, key) = name.split_once('/')?;
-    let tenant = Tenant::new(tenant.as_bytes()).ok()?;
-    let key = Key::new(decode(key.as_bytes())?).ok()?;
-    Some(Superseded { tenant, key, writers })
+    Some((Tenant::new(tenant.as_bytes()).ok()?, Key::new(decode(key.as_bytes())?).ok()?))
 }
 
-/// The keys in the file's content, each once.
-pub(in crate::store) fn keys(content: &[u8]) -> Vec<Superseded> {
-    let text = String::from_utf8_lossy(content);
-    let mut by_name: BTreeMap<&str, Vec<Writer>> = BTreeMap::new();
-    for (name, writer) in text.split(['\n', '\0']).filter_map(parse_entry) {
-        let writers = by_name.entry(name).or_default();
-        if !writers.contains(&writer) {
-            writers.push(writer);
-        }
+/// The keys in the file's content.
+pub(in crate::store) fn keys(content: &[u8]) -> KeysByTenant {
+    let mut keys = KeysByTenant::new();
+    for (tenant, key) in String::from_utf8_lossy(content).split(['\n', '\0']).filter_map(parse_entry) {
+        keys.entry(tenant).or_default().insert(key);
     }
-    by_name.into_iter().filter_map(|(name, writers)| parse_name(name, writers)).collect()
+    keys
 }
 
 #[cfg(test)]
@@ -139,13 +101,26 @@ mod tests {
     fn an_entry_that_was_cut_off_is_skipped() {
         let tenant = Tenant::default_tenant();
         let key = Key::new(b"a b;\n/c".to_vec()).unwrap();
-        let writer = Writer { uid: 1000, groups: vec![100, 50] };
-        let whole = entry(&name_of(&tenant, &key), &writer);
-        assert_eq!(whole, "\ndefault/a%20b%3B%0A%2Fc 1000 100 50;");
-        let listed = [Superseded { tenant, key, writers: vec![writer] }];
+        let whole = entry(&tenant, &key);
+        assert_eq!(whole, "\ndefault/a%20b%3B%0A%2Fc 0;");
+        let listed = KeysByTenant::from([(tenant, [key].into())]);
+        assert_eq!(keys(b"\ndefault/a%20b%3B%0A%2Fc 1000 100 50;"), listed, "an entry of version 0.6");
         for cut in 0..=whole.len() {
             let content = format!("{}{whole}\0\0", &whole[..cut]);
             assert_eq!(keys(content.as_bytes()), listed);
         }
+    }
+
+    #[test]
+    fn a_tenant_with_a_full_list_can_write_only_its_listed_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let tenant = Tenant::default_tenant();
+        let key = |n: usize| Key::new(n.to_string().into_bytes()).unwrap();
+        let list: String = (0..MOST_KEYS).map(|n| entry(&tenant, &key(n))).collect();
+        std::fs::write(dir.path().join(layout::SUPERSEDED), list).unwrap();
+        let store = OpeningStore::new(dir.path(), None, false);
+        assert_eq!(store.supersede(&tenant, &key(MOST_KEYS)).unwrap_err().kind(), Kind::NoSpace);
+        store.supersede(&tenant, &key(7)).unwrap();
+        store.supersede(&Tenant::new(b"other").unwrap(), &key(MOST_KEYS)).unwrap();
     }
 }

@@ -28,7 +28,7 @@
 //! - syncing an attached bucket file of Mooncake, and freeing space in it.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -37,6 +37,8 @@ use crate::store::disk::health::{DiskStatus, probe};
 use crate::store::index::{Node, NodeId, NodeState};
 use crate::store::threads::worker::start_thread;
 use crate::store::{Event, Store};
+
+const PROBE_POLL: Duration = Duration::from_millis(50);
 
 fn is_value(node: &Node) -> bool {
     node.state == NodeState::Linked && node.dir.is_none()
@@ -112,9 +114,18 @@ impl Store {
         health.note_checked();
     }
 
-    /// Has the disk checked now.
-    pub(crate) fn request_disk_check(&self) {
-        self.disk.health().request_check();
+    /// Has the disk probed now, and waits until a check has ended. Returns false if the checks have stopped.
+    pub(crate) fn await_probe(&self) -> bool {
+        let health = self.disk.health();
+        let began = Instant::now();
+        health.signal().wake();
+        while health.status().check_age >= began.elapsed() {
+            if health.signal().is_stopped() {
+                return false;
+            }
+            std::thread::sleep(PROBE_POLL);
+        }
+        true
     }
 
     /// Fails if somebody has deleted a part of the open store.

@@ -24,7 +24,7 @@ use crate::store::report::events::Events;
 use crate::store::sizing::Sizing;
 use crate::store::space::CapacityState;
 use crate::store::survivors::SurvivorsState;
-use crate::store::{Store, evict, legacy};
+use crate::store::{Outline, Store, evict, legacy};
 
 impl Store {
     /// Opens and recovers a store. Tenants covered by the `pending` removals are not scanned, and their fences stay
@@ -36,7 +36,7 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_keeper(root, settings, pending, progress)?;
-        store.replace_superseded(None)?;
+        store.change_back(None, &Outline::default())?;
         store.removing().count_old_trash();
         store.start_keeper()?;
         Ok(store)

@@ -130,6 +130,15 @@ impl StoreRoot {
         Ok(decode(&text, root)?.storage_id)
     }
 
+    /// How a store, which may be in use, spreads its records. `None` if it has not been created yet.
+    pub(in crate::store) fn shards_of(root: &Path) -> Result<Option<Shards>> {
+        let text = match Dir::open_root(root) {
+            Err(e) if e.kind() == Kind::NotFound => None,
+            dir => read_superblock(&dir?, root)?,
+        };
+        text.map(|text| Ok(decode(&text, root)?.shards())).transpose()
+    }
+
     /// Fails if the disk of a store, which may be in use, takes no writes.
     pub(crate) fn probe_disk(root: &Path) -> Result<()> {
         let probed = crate::store::disk::health::probe(&Dir::open_root(root)?);

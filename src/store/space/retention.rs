@@ -56,6 +56,12 @@ pub(in crate::store) fn seconds_left(until: Until) -> Option<u32> {
     until.checked_sub(now().saturating_add(1)).map(|seconds| seconds.max(1))
 }
 
+/// The end of a file's retention, unless that has passed.
+pub(in crate::store) fn until_of(file: &File) -> Result<Option<Until>> {
+    let text = os::xattr_get(file, UNTIL_XATTR, 64)?;
+    Ok(text.and_then(|text| Until::try_from(parse_own(&text)?).ok()).filter(|until| *until > now()))
+}
+
 impl Capacity<'_> {
     /// Returns whether the store has ever had a retention.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
@@ -69,8 +75,7 @@ impl Capacity<'_> {
 
     /// Reads the end of a file's retention. `None` if it has none, or that is over.
     pub(in crate::store) fn read_until(&self, file: &File) -> Result<Option<Until>> {
-        let text = if self.has_had_retentions() { os::xattr_get(file, UNTIL_XATTR, 64)? } else { None };
-        Ok(text.and_then(|text| Until::try_from(parse_own(&text)?).ok()).filter(|until| *until > now()))
+        if self.has_had_retentions() { until_of(file) } else { Ok(None) }
     }
 
     /// Writes or removes the end of a file's retention.

@@ -29,7 +29,7 @@ use super::samples::Growth;
 use crate::config::limits;
 
 /// The largest file of a stand-in store. An engine's file of settings fits, and its values do not.
-const STAND_IN_FILE_BYTES: u64 = 16 << 10;
+pub(in crate::store) const STAND_IN_FILE_BYTES: u64 = 16 << 10;
 
 /// When a file is judged.
 #[derive(Debug, Clone, Copy)]

@@ -38,6 +38,10 @@ impl WakeSignal {
         self.waiting.notify_one();
     }
 
+    pub(in crate::store) fn is_stopped(&self) -> bool {
+        self.requests.lock().stop
+    }
+
     /// Sleeps for `time`, or until stopped. A wake-up meanwhile is kept for the next [`WakeSignal::wait`].
     pub(in crate::store) fn rest(&self, time: Duration) {
         let (until, mut requests) = (Instant::now() + time, self.requests.lock());

@@ -19,7 +19,7 @@ use crate::store::space::quota::HeldRoom;
 use crate::store::space::room::Evictor;
 
 /// The owner and permission bits of a new file or directory.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     /// Permission bits.
     pub mode: u32,

@@ -87,14 +87,20 @@ impl World<'_> {
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
             Op::Supersede(path) => {
                 let identity = store.identity(node(&store, path)?)?;
-                let listed = OpeningStore::new(store.path()).supersede(
-                    &identity.tenant,
-                    &identity.key,
-                    crate::store::Writer::ROOT,
-                    false,
-                );
+                let listed =
+                    OpeningStore::new(store.path(), None, false).supersede(&identity.tenant, &identity.key);
+                let id = node(&store, path)?;
+                let is_unevictable = store.is_pinned(id) || store.index.lock().is_never_evicted(id);
                 let dropped = match listed {
-                    Ok(()) => store.replace_superseded(None),
+                    // The change back leaves such a value, so the unlink that has waited for the store must find it.
+                    Ok(()) if is_unevictable => store.change_back(None, &Default::default()).and_then(|()| {
+                        assert!(
+                            node(&store, path).is_ok(),
+                            "the change back has taken a value that cannot be evicted"
+                        );
+                        store.unlink(parent(path)?, path.name())
+                    }),
+                    Ok(()) => store.change_back(None, &Default::default()),
                     // The disk has no room for the list, so the call would fail before it reached the store.
                     Err(_) => store.unlink(parent(path)?, path.name()),
                 };

@@ -1,0 +1,41 @@
+//! A supervisor's claim on its store. The store's lock is free between two daemons, and the claim outlasts that gap.
+//!
+//! The claim is a file in memory with the number of the mount's connection. So it ends with its supervisor, and keeps no drive busy.
+
+use std::fs::File;
+use std::path::Path;
+
+use super::memory;
+use crate::error::Result;
+use crate::os::mountinfo::{self, MountEntry};
+use crate::os::other_process::{self, is_same_file};
+
+const NAME: &str = "fencefs-claim";
+
+/// Claims the store of the mount with this connection, for as long as the result is held.
+pub(crate) fn make(connection: u32) -> Result<File> {
+    memory::keep(NAME, connection.to_string().as_bytes())
+}
+
+/// The supervisors that claim a store, each with its mount. They may be in other mount namespaces.
+pub(crate) fn holders(store: &Path) -> impl Iterator<Item = (u32, MountEntry)> {
+    let claims = other_process::pids().filter_map(|pid| Some((pid, claimed_mount(pid)?)));
+    claims.filter(move |(pid, mount)| {
+        let claimed = Path::new(&format!("/proc/{pid}/root"))
+            .join(mount.source.strip_prefix("/").unwrap_or(&mount.source));
+        store.exists() && is_same_file(claimed, store)
+    })
+}
+
+fn claimed_mount(pid: u32) -> Option<MountEntry> {
+    // A supervisor runs as root, with the word `mount` as its command or in the name of its program.
+    let is_roots = rustix::fs::stat(format!("/proc/{pid}")).is_ok_and(|it| it.st_uid == 0);
+    let is_mount =
+        || other_process::command_line(pid).iter().take(2).any(|it| it.to_string_lossy().contains("mount"));
+    if !is_roots || !is_mount() {
+        return None;
+    }
+    let connection: u32 = std::io::read_to_string(memory::find(pid, NAME)?).ok()?.parse().ok()?;
+    let mounts = mountinfo::parse(&std::fs::read(format!("/proc/{pid}/mountinfo")).ok()?);
+    mounts.into_iter().find(|mount| mount.is_fencefs() && mount.device.1 == connection)
+}

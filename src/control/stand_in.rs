@@ -1,0 +1,208 @@
+//! The table of what each FUSE request and each control command does in a stand-in.
+//!
+//! A client sees nothing from a stand-in that a full cache could not also do, by evicting and by refusing puts.
+//! Any other change is carried into the store whole (`store/namespace/stand_in/change_back.rs`), or waits, or fails.
+//!
+//! # The stand-in (docs/reference/operations.md)
+//!
+//! [A stand-in](../operators.md#the-stand-in) shows a quota of 1 PiB, and writes nothing to the root disk.
+//! When the store takes over, it gets up to 2,048 new directories and 1,024 small files of each tenant.
+//! The others count as evicted. A put that spans such a change can fail with ENOENT or ESTALE.
+//!
+//! In a fleet, a stand-in asks for removals as often as a daemon does, but no removal waits for it. A removal takes
+//! its values and leaves its directories, since an engine may have made them after the request.
+//!
+//! These limits apply while the store is being opened:
+//!
+//! - A tenant can write 4,096 keys, and further puts fail with ENOSPC.
+//! - The creation of a Kubernetes volume waits, and so do the misses of programs outside the daemon's PID namespace.
+//! - The unlinks of 32-bit programs are not recognised, and fail with ENOENT.
+//! - After a crash, the first call in a tenant waits while the kernel drops the names that it has cached there.
+//!   With a million used directories, that takes several seconds.
+//! - A waiting change of a directory, or a listing that does not use opendir(3), holds up the other calls in that
+//!   directory. Before Linux 6.9, so does a waiting unlink or write.
+//!
+//! These limits apply without the drive:
+//!
+//! - The stand-in knows the 1,024 directories nearest to the top of each tenant, and 4,096 in all. After a crash,
+//!   it can lack the last minute's changes to them. Another directory that a program still uses gets the owner and
+//!   mode of its parent. A returning drive keeps its own settings for each directory that the stand-in did not know.
+//! - If the stand-in has admitted a user to a directory that the store closes to that user, all working directories,
+//!   descriptors and volumes below that directory fail with ESTALE once the store serves.
+//! - In a tenant that never evicts, mkdir fails too, so a volume needs a directory that the stand-in knows.
+//! - Setting a `user.*` attribute of a directory fails with ENODEV, as does reading `.fencefs/requests` or
+//!   `.fencefs/fleet`. After a boot without the drive, so does a write that names an epoch.
+//! - A program that keeps its whole cache in [one large file](../clients.md#a-tier-that-is-one-large-file) must be restarted.
+//! - On a smaller drive, a tenant whose reserve no longer fits gets none, and can be evicted.
+
+use super::command::{Command, Line};
+use crate::error::{Error, Kind};
+use crate::store::Store;
+
+/// A FUSE request or a control command.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Asked<'a> {
+    Access,
+    /// SETXATTR or REMOVEXATTR.
+    ChangeXattr(Attribute),
+    Control(&'a Line),
+    CopyRange,
+    Create,
+    Fallocate,
+    Flush,
+    Fsync,
+    Fsyncdir,
+    Getattr,
+    /// GETXATTR or LISTXATTR.
+    Getxattr,
+    /// An ioctl that changes nothing, or one that is a control command.
+    Ioctl,
+    Link,
+    /// The ioctl that links unnamed files.
+    LinkBatch,
+    Lookup,
+    Lseek,
+    Mkdir,
+    Mknod,
+    Open,
+    Poll,
+    Read,
+    Readdir,
+    Readlink,
+    Release,
+    Rename,
+    /// The ioctl that retains keys.
+    RetainBatch,
+    Rmdir,
+    Setattr,
+    Statfs,
+    Symlink,
+    Tmpfile,
+    Unlink,
+    Write,
+}
+
+/// A kind of extended attribute.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Attribute {
+    Pin,
+    Retention,
+    Epoch,
+    /// An ACL, or a switch of a tenant. An outline has these.
+    Setting,
+    Other,
+}
+
+/// What a request is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subject {
+    Directory,
+    /// A directory of a tenant that never evicts.
+    UnevictableDirectory,
+    /// Any other name or file of such a tenant.
+    Unevictable,
+    /// A name under which the store has something that the stand-in must not replace.
+    Protected,
+    /// A name that the stand-in lacks, and that the store may have.
+    Unseen,
+    ControlFile,
+    /// `.fencefs/requests` or `.fencefs/fleet`.
+    LedgerFile,
+    Other,
+}
+
+/// What a stand-in does with a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Treatment {
+    Serve,
+    /// Serves, and warns that the old drive's return can undo the change.
+    Warn,
+    /// Leaves the request to the store.
+    Wait,
+    /// Fails with ENOSPC, as a full cache does.
+    Refuse,
+    /// Fails with ENODEV.
+    Fail,
+}
+
+/// Looks a request up in the table. A real store serves everything.
+pub(crate) fn treatment(store: &Store, asked: Asked<'_>, subject: Subject) -> Treatment {
+    let drive = store.missing_drive();
+    let (in_scan, without_drive) = row(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
+    match drive {
+        Some(_) => without_drive,
+        None if store.is_stand_in() => in_scan,
+        None => Treatment::Serve,
+    }
+}
+
+/// The treatment during a scan, and the treatment without a drive. No row has a wildcard for the request.
+fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Treatment) {
+    use Asked::*;
+    use Subject::*;
+    use Treatment::*;
+    let with_epochs = if knows_epochs { Serve } else { Fail };
+    match (asked, subject) {
+        // A miss is a true answer to a get, unless the tenant never evicts.
+        (Lookup | Getattr | Access | Readlink | Getxattr | Open, Unevictable) => (Wait, Fail),
+        (Open, ControlFile) => (Wait, Serve),
+        (Open, LedgerFile) => (Wait, Fail),
+        (Lookup | Getattr | Access | Readlink | Getxattr | Open, _) => (Serve, Serve),
+        (Readdir, Unevictable | UnevictableDirectory) => (Wait, Fail),
+        (Readdir, _) => (Wait, Serve),
+        (Statfs, Unevictable | UnevictableDirectory) => (Wait, Serve),
+        (Statfs, _) => (Serve, Serve),
+
+        // A new name evicts the stored value of its key. An unnamed file would not outlast a wait.
+        (Link, Protected) | (LinkBatch, _) => (Refuse, Refuse),
+        (Create | Mknod | Symlink | Link | Mkdir | Rename, Unevictable | Protected) => (Wait, Fail),
+        (Rename | Rmdir, UnevictableDirectory) => (Wait, Fail),
+        (Rename, Directory) | (Rmdir, _) => (Wait, Serve),
+        (Create | Mknod | Symlink | Link | Mkdir | Rename, _) => (Serve, Serve),
+        (Unlink, Unevictable) => (Wait, Fail),
+        (Unlink, Unseen) => (Wait, Serve),
+        (Unlink, _) => (Serve, Serve),
+        (Tmpfile | Fsyncdir | Ioctl, Unevictable | UnevictableDirectory) => (Wait, Fail),
+        (Tmpfile | Fsyncdir | Ioctl, _) => (Serve, Serve),
+
+        // An open file does not outlive its daemon, so a wait would not help it.
+        (Read | Write | Fsync | Fallocate | Lseek | CopyRange, Unevictable) => (Serve, Fail),
+        (Read | Write | Fsync | Fallocate | Lseek | CopyRange | Flush | Release | Poll, _) => (Serve, Serve),
+
+        // The change back may evict any file, so a stand-in promises no pin. An engine must not wait for a retention.
+        (Setattr | ChangeXattr(_), Unevictable) | (ChangeXattr(Attribute::Pin), _) => (Wait, Fail),
+        (RetainBatch | ChangeXattr(Attribute::Retention), _) => (Fail, Fail),
+        (Setattr | ChangeXattr(Attribute::Setting), Directory | UnevictableDirectory) => (Wait, Serve),
+        (ChangeXattr(_), Directory | UnevictableDirectory) => (Wait, Fail),
+        (ChangeXattr(Attribute::Epoch), _) => (Serve, with_epochs),
+        (Setattr | ChangeXattr(Attribute::Setting | Attribute::Other), _) => (Serve, Serve),
+
+        // A command's subject is its tenant's directory. During a scan, it already waits at the open of the control file.
+        (Control(Line::Command(command)), _) => match command {
+            Command::Help | Command::Status | Command::Tenants | Command::Check => (Wait, Serve),
+            Command::Prefetch(_) | Command::Requests | Command::Retry { generation: None } => (Wait, Serve),
+            Command::Epoch { .. } => (Wait, with_epochs),
+            Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. } => (Wait, Serve),
+            Command::Quota { .. } if subject == Directory => (Wait, Warn),
+            Command::Quota { .. } => (Wait, Fail),
+            Command::Evict { .. } => (Wait, Warn),
+            Command::RemoveAll { .. } | Command::Query { .. } | Command::Retry { .. } => (Wait, Fail),
+            Command::Poll { .. } | Command::Ack { .. } | Command::Forget { .. } => (Wait, Fail),
+        },
+        (Control(Line::EndEvents), _) => (Wait, Serve),
+        (Control(Line::QuotaShare(_) | Line::AwaitedRemoval { .. }), _) => (Wait, Fail),
+    }
+}
+
+/// The error of a command that needs the store.
+pub(super) fn needs_store(store: &Store) -> Error {
+    let why = match store.missing_drive() {
+        Some(drive) => format!(
+            "the drive {} is missing, and may come back with its values; a stand-in cannot do this, so repeat it once the drive is back",
+            drive.path
+        ),
+        None => "the store is being opened; repeat the command once it is open".to_owned(),
+    };
+    // `Kind::Io` would count as an error of the stand-in's own disk.
+    Error::new(Kind::Coordinator(libc::ENODEV), why)
+}

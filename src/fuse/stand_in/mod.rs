@@ -1,0 +1,130 @@
+//! Applies the stand-in's table (`control/stand_in.rs`) to the kernel's requests.
+//!
+//! The kernel may cache nothing of a stand-in, so each path walk reaches the daemon. A call that must wait does so in
+//! the first request of its walk. It holds no directory's lock there, behind which gets would queue.
+
+mod subject;
+mod walk;
+
+use std::collections::HashSet;
+use std::num::NonZeroUsize;
+
+use fuser::Errno;
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use super::Fs;
+use super::caller::Caller;
+use super::namespace::entry::RequestName;
+use super::reply::errno;
+use super::writes::ticket::Call;
+use crate::control::stand_in::{Asked, Subject, Treatment, treatment};
+use crate::os::kernel::{self, Feature};
+use crate::store::NodeId;
+pub(super) use subject::About;
+
+/// How many created names are remembered. A program unlinks its temporary file right after the write has failed.
+const CREATED_NAMES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+type Name = (NodeId, Box<[u8]>);
+
+/// What a stand-in remembers for its decisions.
+pub(super) struct StandIn {
+    /// The names of recently created files, including those whose write has failed.
+    created: Mutex<LruCache<Name, ()>>,
+    /// The threads that were answered with ESTALE, and whose next request waits.
+    retrying: Mutex<HashSet<u32>>,
+}
+
+enum Verdict {
+    Serve,
+    Hold,
+    Fail(Errno),
+}
+
+impl StandIn {
+    pub(super) fn new() -> StandIn {
+        StandIn { created: Mutex::new(LruCache::new(CREATED_NAMES)), retrying: Mutex::default() }
+    }
+}
+
+impl Fs {
+    /// Returns the reply of a request that may be served. Any other request is held, or is answered through `fail`.
+    pub(super) fn screen<R: Send + 'static>(
+        &self,
+        who: Caller,
+        asked: Asked<'_>,
+        about: About<'_>,
+        reply: R,
+        fail: fn(R, Errno),
+    ) -> Option<R> {
+        self.enforce(self.judge(who, asked, about), who, reply, fail)
+    }
+
+    /// Notes the name of a CREATE. Its unlink need not wait, or the clean-up after each refused put would.
+    pub(super) fn note_created(&self, who: Caller, name: &RequestName) {
+        if let Some(stand_in) = &self.stand_in
+            && let Ok(entry) = self.named(who, name)
+        {
+            stand_in.created.lock().put((entry.at.dir, entry.at.name), ());
+        }
+    }
+
+    fn enforce<R: Send + 'static>(
+        &self,
+        verdict: Verdict,
+        who: Caller,
+        reply: R,
+        fail: fn(R, Errno),
+    ) -> Option<R> {
+        match verdict {
+            Verdict::Serve => return Some(reply),
+            Verdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
+            Verdict::Fail(errno) => fail(reply, errno),
+        }
+        None
+    }
+
+    fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
+        let Some(stand_in) = &self.stand_in else { return Verdict::Serve };
+        let subject = self.subject_in_stand_in(who, about);
+        match (treatment(&self.store, asked, subject), subject, about) {
+            (Treatment::Serve | Treatment::Warn, ..) => Verdict::Serve,
+            (Treatment::Refuse, ..) => Verdict::Fail(Errno::ENOSPC),
+            (Treatment::Fail, ..) => Verdict::Fail(Errno::ENODEV),
+            (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, Asked::Unlink) => self
+                .unlink_refused_put(stand_in, who, name)
+                .unwrap_or_else(|| self.wait_in_retry(stand_in, who, name)),
+            (Treatment::Wait, Subject::Protected, About::NewName(name, _)) => {
+                self.wait_in_retry(stand_in, who, name)
+            }
+            (Treatment::Wait, ..) => Verdict::Hold,
+        }
+    }
+
+    /// If a put was refused under this name, has the store drop the key's older value.
+    fn unlink_refused_put(&self, stand_in: &StandIn, who: Caller, name: &RequestName) -> Option<Verdict> {
+        let at = self.named(who, name).ok()?.at;
+        stand_in.created.lock().peek(&(at.dir, at.name.clone()))?;
+        Some(match self.store.supersede_name(at.dir, &at.name) {
+            Ok(()) => Verdict::Serve,
+            Err(e) => Verdict::Fail(errno(&e)),
+        })
+    }
+
+    /// Has the kernel release the directory's lock and walk the path again, so that the call waits there.
+    fn wait_in_retry(&self, stand_in: &StandIn, who: Caller, name: &RequestName) -> Verdict {
+        // The kernel retries a call only once, and without RESEND the hand-over needs that retry.
+        if kernel::lacks(Feature::Resend) {
+            return Verdict::Hold;
+        }
+        stand_in.retrying.lock().insert(who.tid);
+        if let Call::Open(flags) = who.call {
+            self.inodes.note_refused_open(who.tid, flags.0);
+        }
+        if let Ok(dir) = self.inodes.node(name.parent) {
+            self.cache.forget_attributes(dir);
+        }
+        Verdict::Fail(Errno::ESTALE)
+    }
+}

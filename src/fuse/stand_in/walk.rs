@@ -1,0 +1,89 @@
+//! The requests of a path walk in a stand-in: LOOKUP and GETATTR.
+//!
+//! The kernel sends no UNLINK for a name that its LOOKUP has missed. So during a scan, the daemon reads from /proc
+//! what the caller walks the path for, and judges that request instead.
+
+use std::sync::Arc;
+
+use fuser::{Errno, INodeNo};
+
+use super::{About, Verdict};
+use crate::control::stand_in::{Asked, Subject};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::namespace::entry::RequestName;
+use crate::os::calling_thread::{self, Purpose};
+use crate::store::{NodeId, User};
+
+impl Fs {
+    /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, if the request may be served.
+    pub(in crate::fuse) fn screen_walk<R: Send + 'static>(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+        name: Option<&[u8]>,
+        reply: R,
+        fail: fn(R, Errno),
+        serve: impl FnOnce(&Arc<Fs>, R) + Send + 'static,
+    ) {
+        if self.stand_in.is_none() {
+            return serve(self, reply);
+        }
+        let fs = Arc::clone(self);
+        let name = name.map(|name| RequestName { parent: ino, name: name.into() });
+        self.workers.run_waiting(move || {
+            let verdict = match &name {
+                Some(name) => {
+                    fs.prepare_lookup(who, name);
+                    fs.judge_walk(who, Asked::Lookup, About::Name(name))
+                }
+                None => fs.judge_walk(who, Asked::Getattr, About::Inode(ino)),
+            };
+            if let Some(reply) = fs.enforce(verdict, who, reply, fail) {
+                serve(&fs, reply);
+            }
+        });
+    }
+
+    /// Gives the stand-in the directory of this name, if the store has one or a program still uses one.
+    fn prepare_lookup(&self, who: Caller, name: &RequestName) {
+        let Ok(dir) = self.inodes.node(name.parent) else { return };
+        self.note_search(who, dir);
+        self.inodes.adopt_name(dir, &name.name);
+        if let Err(e) = self.store.learn_directory(dir, &name.name) {
+            log::debug!("cannot give the stand-in a directory of the store: {e}");
+        }
+    }
+
+    /// Notes a caller whom a directory's permissions have admitted, since the store may have others.
+    fn note_search(&self, who: Caller, dir: NodeId) {
+        let settings = &self.settings;
+        // With these options, the stored owners and modes do not decide.
+        if who.uid == 0 || settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
+            return;
+        }
+        let user = User::of(&who.credentials());
+        // Any other caller has a capability, which admits it in the store too.
+        if self.store.may_search(&user, dir) {
+            self.inodes.note_search(dir, user);
+        }
+    }
+
+    fn judge_walk(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
+        if self.store.opening_store().is_none() {
+            return self.judge(who, asked, about);
+        }
+        if self.stand_in.as_ref().is_some_and(|it| it.retrying.lock().remove(&who.tid)) {
+            return Verdict::Hold;
+        }
+        let asked = match calling_thread::purpose(who.tid) {
+            Some(Purpose::List) => Asked::Readdir,
+            Some(Purpose::RemoveDirectory) => Asked::Rmdir,
+            Some(Purpose::Unlink) => Asked::Unlink,
+            // The call may be an unlink.
+            None if self.subject_in_stand_in(who, about) == Subject::Unseen => return Verdict::Hold,
+            Some(Purpose::Other) | None => asked,
+        };
+        self.judge(who, asked, about)
+    }
+}

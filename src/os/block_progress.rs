@@ -1,0 +1,85 @@
+//! Counts the writes that a filesystem's block devices have completed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::mountinfo::MountEntry;
+
+/// The fields of a device's statistics that count completed writes, discards and flushes (the kernel's `block/stat.rst`).
+const COMPLETED: [usize; 3] = [4, 11, 15];
+
+/// The directories in sysfs of a filesystem's block devices.
+#[derive(Default)]
+pub(crate) struct BlockDevices(Vec<PathBuf>);
+
+impl BlockDevices {
+    pub(crate) fn of(mount: &MountEntry) -> BlockDevices {
+        BlockDevices::in_sysfs(Path::new("/sys"), mount)
+    }
+
+    fn in_sysfs(sysfs: &Path, mount: &MountEntry) -> BlockDevices {
+        if mount.fstype != "btrfs" {
+            let (major, minor) = mount.device;
+            return BlockDevices(vec![sysfs.join(format!("dev/block/{major}:{minor}"))]);
+        }
+        // Btrfs has a device number of its own, and the mount's source names one of its devices.
+        let source = fs::canonicalize(&mount.source).unwrap_or_else(|_| mount.source.clone());
+        let mut filesystems =
+            entries(&sysfs.join("fs/btrfs")).into_iter().map(|it| entries(&it.join("devices")));
+        BlockDevices(filesystems.find(|all| all.iter().any(|it| is_named(it, &source))).unwrap_or_default())
+    }
+
+    /// `None` if the devices keep no statistics.
+    pub(crate) fn completed_writes(&self) -> Option<u64> {
+        let mut sum = 0_u64;
+        for device in &self.0 {
+            let statistics = fs::read_to_string(device.join("stat")).ok()?;
+            for field in COMPLETED {
+                let count = statistics.split_whitespace().nth(field).and_then(|word| word.parse().ok());
+                sum = sum.wrapping_add(count.unwrap_or(0));
+            }
+        }
+        (sum > 0).then_some(sum)
+    }
+}
+
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// A container may lack the link in /dev/mapper, so the device mapper's name counts too.
+fn is_named(device: &Path, node: &Path) -> bool {
+    let mapped = fs::read_to_string(device.join("dm/name"));
+    device.file_name() == node.file_name() || mapped.is_ok_and(|name| node.ends_with(name.trim_end()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::os::mountinfo;
+
+    #[test]
+    fn every_device_of_a_filesystem_counts() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            let path = sysfs.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write("dev/block/8:1/stat", "9 9 9 9 100 9 9 9 9 9 9 20 9 9 9 3 9\n");
+        write("dev/block/8:2/stat", "0 0 0 0 0 0 0 0 0 0 0\n");
+        write("fs/btrfs/one/devices/first/stat", "9 9 9 9 5\n");
+        write("fs/btrfs/one/devices/dm-77/stat", "9 9 9 9 6\n");
+        write("fs/btrfs/one/devices/dm-77/dm/name", "second\n");
+        write("fs/btrfs/other/devices/third/stat", "9 9 9 9 1000\n");
+        let writes = |device: &str, filesystem: &str| {
+            let line = format!("36 35 {device} / /srv rw - {filesystem} rw\n");
+            BlockDevices::in_sysfs(sysfs.path(), &mountinfo::parse(line.as_bytes())[0]).completed_writes()
+        };
+        assert_eq!(writes("8:1", "ext4 /dev/sda1"), Some(123));
+        assert_eq!(writes("0:40", "btrfs /dev/first"), Some(11));
+        assert_eq!(writes("0:40", "btrfs /dev/mapper/second"), Some(11));
+        assert_eq!(writes("8:2", "xfs /dev/sda2"), None);
+        assert_eq!(writes("0:41", "tmpfs none"), None);
+    }
+}

@@ -1,0 +1,226 @@
+//! All that decides who may use a directory, and a tenant's limits, in the form in which one store passes them to another.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::tenant_limits::TenantLimits;
+use crate::config::TenantEviction;
+use crate::error::{Error, Kind, Result};
+use crate::format::layout;
+use crate::key::RecordKind;
+use crate::os::{self, Dir, SetTime, XattrMode};
+use crate::store::Store;
+use crate::store::disk::top_mode::top_attr;
+use crate::store::index::{DirAttr, NodeId, ROOT};
+use crate::store::removal::kept_directories::{ACLS, KEEP_DIRECTORIES, acls_in};
+use crate::store::writing::attributes::SetAttr;
+use crate::store::writing::publish::Owner;
+
+const TENANT_ATTRIBUTES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIES];
+
+type Attributes = BTreeMap<String, Vec<u8>>;
+
+/// Daemons of different releases exchange these settings as JSON, so the members keep their names.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::store) struct Directory {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    /// The ACLs of a directory, or the [`TENANT_ATTRIBUTES`] of a tenant.
+    attributes: Attributes,
+    pub(super) tenant: Option<TenantPart>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct TenantPart {
+    pub(super) epoch: String,
+    quota_bytes: Option<u64>,
+    reserve_bytes: Option<u64>,
+    ttl_seconds: Option<u64>,
+    never_evicts: bool,
+}
+
+impl TenantPart {
+    pub(super) fn new(epoch: String, limits: TenantLimits) -> TenantPart {
+        let TenantLimits { quota_bytes, reserve_bytes, ttl_seconds, evict } = limits;
+        let never_evicts = evict == TenantEviction::Never;
+        TenantPart { epoch, quota_bytes, reserve_bytes, ttl_seconds, never_evicts }
+    }
+
+    fn limits(&self) -> TenantLimits {
+        let TenantPart { quota_bytes, reserve_bytes, ttl_seconds, .. } = *self;
+        let evict = if self.never_evicts { TenantEviction::Never } else { TenantEviction::Auto };
+        TenantLimits { quota_bytes, reserve_bytes, ttl_seconds, evict }
+    }
+}
+
+impl Directory {
+    fn new(attr: DirAttr) -> Directory {
+        Directory { uid: attr.uid, gid: attr.gid, mode: attr.mode & 0o7777, ..Directory::default() }
+    }
+
+    /// The permissions of the root or of a tenant, from its directory in a store.
+    pub(in crate::store) fn of_top(top: &Dir) -> Result<Directory> {
+        Ok(Directory { attributes: tenant_attributes(top)?, ..Directory::new(top_attr(top)?) })
+    }
+
+    /// The permissions of any other directory, from its record.
+    pub(in crate::store) fn of_record(record: &File) -> Result<Directory> {
+        let os::Attr { uid, gid, mode, .. } = os::stat(record)?;
+        let attributes = acls_in(record)?.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect();
+        Ok(Directory { uid, gid, mode: mode & 0o7777, attributes, tenant: None })
+    }
+
+    pub(in crate::store) fn is_tenant(&self) -> bool {
+        self.tenant.is_some()
+    }
+
+    pub(in crate::store) fn limits(&self) -> Option<TenantLimits> {
+        self.tenant.as_ref().map(TenantPart::limits)
+    }
+
+    /// Whether both have the same owner, mode and attributes.
+    pub(in crate::store) fn has_permissions_of(&self, other: &Directory) -> bool {
+        self.owner() == other.owner() && self.attributes == other.attributes
+    }
+
+    /// Withdraws a tenant's claim that all its directories are open to its group. A stand-in has only some of them.
+    pub(in crate::store) fn with_unchecked_directories(mut self) -> Directory {
+        if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES) {
+            *state = b"new".into();
+        }
+        self
+    }
+
+    pub(in crate::store) fn owner(&self) -> Owner {
+        Owner { mode: self.mode, uid: self.uid, gid: self.gid }
+    }
+}
+
+fn tenant_attributes(top: &Dir) -> Result<Attributes> {
+    let mut attributes = Attributes::new();
+    for name in TENANT_ATTRIBUTES {
+        if let Some(value) = os::xattr_get(top, name, 8)? {
+            attributes.insert(name.to_owned(), value);
+        }
+    }
+    Ok(attributes)
+}
+
+impl Store {
+    /// The settings of a directory. Without `reads_disk`, or if a read fails, its attributes come from `last`.
+    pub(in crate::store) fn describe(
+        &self,
+        id: NodeId,
+        last: Option<&Directory>,
+        reads_disk: bool,
+    ) -> Result<Directory> {
+        let mut directory = Directory::new(self.index.lock().dir(id)?.attr);
+        if id == ROOT {
+            return Ok(directory);
+        }
+        if self.is_tenant_dir(id) {
+            let home = self.home_of(id)?;
+            directory.tenant =
+                Some(TenantPart::new(home.epoch.to_string(), self.tenant_limits(&home.tenant)?));
+        } else if !self.has_acls() {
+            return Ok(directory);
+        }
+        match (reads_disk.then(|| self.read_attributes(id)), last) {
+            (Some(Ok(attributes)), _) => directory.attributes = attributes,
+            (_, Some(last)) if last.mode == directory.mode || directory.tenant.is_some() => {
+                directory.attributes = last.attributes.clone();
+            }
+            _ if directory.tenant.is_some() => {}
+            // The unknown ACL may deny what the mode grants.
+            _ => directory.mode &= !0o077,
+        }
+        Ok(directory)
+    }
+
+    fn read_attributes(&self, id: NodeId) -> Result<Attributes> {
+        let home = self.home_of(id)?;
+        if self.is_tenant_dir(id) {
+            return home.top.with(tenant_attributes);
+        }
+        let key = self.index.lock().key_of(id.slot())?;
+        let acls = self.removing().acls_of(&home, &key)?;
+        Ok(acls.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect())
+    }
+
+    /// Makes a tenant or a directory with these settings. A directory never appears without its ACLs.
+    pub(in crate::store) fn make_described(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        directory: &Directory,
+    ) -> Result<NodeId> {
+        if parent == ROOT {
+            let id = self.make_dir(parent, name, directory.owner())?;
+            return self.configure(id, directory).map(|()| id);
+        }
+        if self.child(parent, name).is_some() {
+            return Err(Error::new(Kind::Exists, "the name is taken"));
+        }
+        let mut staged = self.stage(parent, name, RecordKind::Directory, directory.owner())?;
+        self.write_acls(staged.file(), &directory.attributes)?;
+        self.publish(&mut staged, false)?;
+        Ok(staged.node())
+    }
+
+    pub(in crate::store) fn configure(&self, id: NodeId, directory: &Directory) -> Result<()> {
+        self.configure_permissions(id, directory)?;
+        directory.limits().map_or(Ok(()), |limits| self.configure_limits(id, limits))
+    }
+
+    pub(in crate::store) fn configure_permissions(&self, id: NodeId, directory: &Directory) -> Result<()> {
+        let Directory { uid, gid, mode, .. } = *directory;
+        let now = self.describe(id, None, true)?;
+        if now.owner() != directory.owner() {
+            let keep = SetTime::Keep;
+            self.set_attr(
+                id,
+                &SetAttr { mode: Some(mode), uid: Some(uid), gid: Some(gid), atime: keep, mtime: keep },
+            )?;
+        }
+        if now.attributes == directory.attributes {
+            return Ok(());
+        }
+        if now.is_tenant() {
+            for name in TENANT_ATTRIBUTES {
+                self.set_tenant_attribute(id, name, directory.attributes.get(name).map(Vec::as_slice))?;
+            }
+            return Ok(());
+        }
+        let file = self.attribute_file(id)?.ok_or_else(|| Error::new(Kind::Invalid, "it can have no ACL"))?;
+        for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
+            os::xattr_remove(&file, name)?;
+        }
+        self.write_acls(&file, &directory.attributes)?;
+        self.capacity().recount(id, &file)
+    }
+
+    pub(in crate::store) fn configure_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
+        let tenant = &self.home_of(id)?.tenant;
+        self.set_first_limits(tenant, limits)?;
+        if self.tenant_limits(tenant)? != limits {
+            log::warn!(
+                "tenant {tenant} gets no reserve and can be evicted, since the drive has no room for its reserve"
+            );
+        }
+        Ok(())
+    }
+
+    fn write_acls(&self, record: &File, acls: &Attributes) -> Result<()> {
+        for (name, acl) in acls {
+            self.note_acls();
+            os::xattr_set(record, name, acl, XattrMode::Set)?;
+        }
+        Ok(())
+    }
+}

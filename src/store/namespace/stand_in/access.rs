@@ -1,0 +1,58 @@
+//! Judges a user of a stand-in by a store's own permissions.
+
+use crate::error::Result;
+use crate::os;
+use crate::os::access::{Credentials, Guard, SEARCH, WRITE};
+use crate::os::acl::Acl;
+use crate::store::Store;
+use crate::store::index::{NodeId, ROOT};
+use crate::store::removal::kept_directories::ACCESS_ACL;
+
+/// A user with its groups, in the IDs that files have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct User {
+    pub(crate) uid: u32,
+    pub(crate) groups: Vec<u32>,
+}
+
+impl User {
+    /// A user who has only the rights of all others.
+    pub(crate) const ANYBODY: User = User { uid: u32::MAX, groups: Vec::new() };
+
+    pub(crate) fn of(who: &Credentials) -> User {
+        User { uid: who.uid_on_files(), groups: who.groups_on_files() }
+    }
+}
+
+impl Store {
+    /// Whether a user may look names up in a directory, or as its owner could allow that.
+    pub(crate) fn may_search(&self, user: &User, dir: NodeId) -> bool {
+        self.is_owner(user, dir) || self.grants(user, dir, SEARCH)
+    }
+
+    /// Whether a user may make a name in a directory.
+    pub(super) fn may_create(&self, user: &User, dir: NodeId) -> bool {
+        let mut path =
+            std::iter::successors(Some(dir), |id| self.parent(*id).ok()).take_while(|id| *id != ROOT);
+        // A user's volume may be a bind mount of a directory whose parents are closed to that user.
+        let is_in_reach = self.is_owner(user, dir) || path.all(|id| self.grants(user, id, SEARCH));
+        is_in_reach && self.grants(user, dir, WRITE)
+    }
+
+    fn is_owner(&self, user: &User, dir: NodeId) -> bool {
+        self.index.lock().dir(dir).is_ok_and(|dir| dir.attr.uid == user.uid)
+    }
+
+    fn grants(&self, user: &User, id: NodeId, wants: u32) -> bool {
+        let (Ok(Some(node)), Ok(acl)) = (self.attr(id), self.access_acl(id)) else { return false };
+        let os::Attr { mode, uid, gid, .. } = node.attr;
+        Credentials::with_groups(user.uid, &user.groups)
+            .may(wants, Guard { mode, uid, gid, acl: acl.as_ref() })
+    }
+
+    fn access_acl(&self, id: NodeId) -> Result<Option<Acl>> {
+        let file = if self.has_acls() && !self.is_implied(id) { self.attribute_file(id)? } else { None };
+        let Some(file) = file else { return Ok(None) };
+        os::xattr_get(&file, ACCESS_ACL, 1 << 16)?.map(|value| Acl::parse(&value)).transpose()
+    }
+}

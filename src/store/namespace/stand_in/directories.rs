@@ -1,0 +1,165 @@
+//! The change back for tenants and directories, which programs go on using.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use super::access::User;
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::store::Store;
+use crate::store::index::{NodeId, ROOT};
+use crate::store::namespace::directory_settings::Directory;
+
+/// The most records that are written for one tenant's directories: those of an outline, and as many new ones.
+const MOST_RECORDS: usize = 2 * limits::KEPT_DIRECTORIES;
+
+/// The store's node for each directory of a stand-in whose whole path has the same permissions in both.
+/// What the kernel has allowed there, it would also have allowed in the store.
+pub(super) type Alike = HashMap<NodeId, NodeId>;
+
+struct Carrier<'a> {
+    stand_in: &'a Store,
+    store: &'a Arc<Store>,
+    /// The store is on a new drive, and has no settings of its own.
+    is_blank: bool,
+    alike: Alike,
+    /// How many more records the current tenant may get.
+    records_left: usize,
+}
+
+/// Gives the store the stand-in's tenants and directories, and the changes to their settings.
+pub(super) fn carry_directories(stand_in: &Store, store: &Arc<Store>, is_blank: bool) -> Alike {
+    let alike = Alike::from([(ROOT, ROOT)]);
+    let mut carrier = Carrier { stand_in, store, is_blank, alike, records_left: 0 };
+    if let Err(e) = carrier.carry_settings(ROOT, ROOT) {
+        log::warn!("the root of the mount does not keep the mode that it had in the stand-in: {e}");
+    }
+    for top in stand_in.index.subdirectories(ROOT) {
+        if let Err(e) = carrier.carry_tenant(top) {
+            let tenant = stand_in.home_of(top).map(|home| home.tenant.to_string()).unwrap_or_default();
+            log::warn!("tenant {tenant} has lost a directory or a setting of the stand-in: {e}");
+        }
+    }
+    carrier.alike
+}
+
+impl Carrier<'_> {
+    /// Goes on after an error, and returns the first one.
+    fn carry_tenant(&mut self, top: NodeId) -> Result<()> {
+        self.records_left = MOST_RECORDS;
+        let mut outcome = Ok(());
+        // Each entry has the store's node for its parent. Directories that were made on demand come last.
+        let mut recorded = VecDeque::from([(top, ROOT)]);
+        let mut implied = VecDeque::new();
+        for _ in 0..limits::STAND_IN_DIRECTORIES {
+            let Some((id, parent)) = recorded.pop_front().or_else(|| implied.pop_front()) else { break };
+            let stored = match self.find_or_make(id, parent) {
+                Ok(stored) => stored,
+                Err(e) => {
+                    outcome = outcome.and(Err(e));
+                    continue;
+                }
+            };
+            outcome = outcome.and(self.carry_settings(id, stored));
+            outcome = outcome.and(self.note_if_alike(id, stored));
+            if self.store.is_fenced(stored) {
+                return outcome.and(self.keep_through_removal(top, stored));
+            }
+            for child in self.stand_in.index.subdirectories(id) {
+                let queue = if self.stand_in.is_implied(child) { &mut implied } else { &mut recorded };
+                queue.push_back((child, stored));
+            }
+        }
+        outcome
+    }
+
+    /// The store's directory for the stand-in's `id`, in the store's directory `parent`.
+    fn find_or_make(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
+        let name = self.stand_in.place(id)?.1;
+        if let Some(stored) = self.store.child(parent, &name).filter(|it| self.store.is_directory(*it)) {
+            return Ok(stored);
+        }
+        let directory = self.stand_in.describe(id, None, true)?;
+        self.require_permission(id, &directory, parent)?;
+        if self.stand_in.is_implied(id)
+            && directory.owner() == self.store.describe(parent, None, true)?.owner()
+        {
+            return self.store.make_implied(parent, &name);
+        }
+        self.count_record()?;
+        self.store.make_described(parent, &name, &directory)
+    }
+
+    fn count_record(&mut self) -> Result<()> {
+        let too_many =
+            || Error::new(Kind::NoSpace, format!("it has made more than {MOST_RECORDS} directories"));
+        self.records_left = self.records_left.checked_sub(1).ok_or_else(too_many)?;
+        Ok(())
+    }
+
+    /// Fails if the store would not have let the maker of the stand-in's directory `id` make it in `parent`.
+    fn require_permission(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
+        let above = self.stand_in.parent(id)?;
+        let attr = self.stand_in.index.lock().dir(above)?.attr;
+        let was_made_by_root = attr.uid == 0 && attr.mode & 0o022 == 0;
+        let owner = User { uid: directory.owner().uid, groups: vec![directory.owner().gid] };
+        if self.alike.contains_key(&above) || was_made_by_root || self.store.may_create(&owner, parent) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::AccessDenied, format!("user {} may not make it in the store", owner.uid)))
+    }
+
+    /// Repeats the changes to a directory's permissions and limits, where the store has those that the stand-in began with.
+    fn carry_settings(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
+        let Some(origin) = self.stand_in.origin(id) else { return Ok(()) };
+        let now = self.stand_in.describe(id, None, true)?;
+        if self.is_blank {
+            return self.store.configure(stored_id, &now);
+        }
+        let stored = self.store.describe(stored_id, None, true)?;
+        if !now.has_permissions_of(&origin) && stored.has_permissions_of(&origin) {
+            self.store.configure_permissions(stored_id, &now.clone().with_unchecked_directories())?;
+        }
+        match now.limits() {
+            Some(limits) if Some(limits) != origin.limits() && stored.limits() == origin.limits() => {
+                self.store.change_tenant_limits(&self.store.home_of(stored_id)?.tenant, |it| *it = limits)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn note_if_alike(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
+        let own = self.stand_in.describe(id, None, true)?;
+        if self.alike.contains_key(&self.stand_in.parent(id)?)
+            && own.has_permissions_of(&self.store.describe(stored, None, true)?)
+        {
+            self.alike.insert(id, stored);
+        }
+        Ok(())
+    }
+
+    /// Has a pending removal of a tenant make the stand-in's directories at its end. They may be newer than the request.
+    fn keep_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
+        let tenant = self.store.home_of(stored)?.tenant.clone();
+        let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
+        while let Some(id) = pending.pop_front() {
+            let directory = self.stand_in.describe(id, None, true)?;
+            let is_topmost = self.stand_in.parent(id)? == top;
+            if is_topmost && self.require_permission(id, &directory, stored).is_err() {
+                continue;
+            }
+            pending.extend(self.stand_in.index.subdirectories(id));
+            // A program's working directory may have no record. The many that are made on demand come after it.
+            if self.stand_in.is_implied(id) && self.records_left <= limits::KEPT_DIRECTORIES {
+                continue;
+            }
+            self.count_record()?;
+            if self.stand_in.has_acls() {
+                self.store.note_acls();
+            }
+            let kept = self.stand_in.removing().copy_of_directory(id)?;
+            self.store.removing().keep_directory(&tenant, kept);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,57 @@
+//! Keeps a tenant's epoch from falling when a stand-in or a new drive takes the store's place.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::format::layout;
+use crate::ledger::{self, Applied, Ledger, LocalLedger};
+use crate::os::Dir;
+use crate::scope::Mode;
+use crate::store::{Removal, Store, StoreRoot};
+
+/// How often a ledger is read that another process may be writing.
+const LEDGER_LOOKS: usize = 3;
+
+impl Store {
+    /// Carries out in this stand-in the removals that it has not seen. They take its values, and leave its directories.
+    pub(crate) fn raise_epochs(&self, removed: &Applied) -> Result<()> {
+        for (scope, generation) in removed.scopes() {
+            if self.storage().covers(&scope, generation) || self.records().tenant_epochs_in(&scope).is_empty()
+            {
+                continue;
+            }
+            let removal = Removal { scope, generation, mode: Mode::Physical };
+            self.accept_removal(&removal);
+            self.remove(&removal)?;
+            self.open_scope(&removal.scope, generation)?;
+        }
+        self.storage().mark_all(removed)
+    }
+}
+
+impl StoreRoot {
+    /// Lets a store that has never been opened begin with the epochs of the store that it replaces.
+    pub(crate) fn continue_epochs(&self, removed: &Applied) -> Result<()> {
+        let Some((_, highest)) = removed.scopes().pop() else { return Ok(()) };
+        if self.data()?.stat(layout::TENANTS)?.is_some() {
+            return Ok(());
+        }
+        LocalLedger::new(Arc::clone(self.ledger())).raise(highest)?;
+        self.storage.mark_all(removed)
+    }
+
+    /// The removals that a store has applied or accepted. Another process may be opening the store.
+    pub(crate) fn removals_of(store: &Path) -> Result<Applied> {
+        let look = || {
+            if !store.join(layout::DATA).join(layout::TENANTS).exists() {
+                return Ok(Applied::default());
+            }
+            let Some(file) = Dir::open_root(store)?.open_file(layout::LEDGER, false)? else {
+                return Ok(Applied::default());
+            };
+            Ok(ledger::look(&store.join(layout::LEDGER), StoreRoot::look(store)?, &file)?.removed)
+        };
+        (1..LEDGER_LOOKS).find_map(|_| look().ok()).map_or_else(look, Ok)
+    }
+}

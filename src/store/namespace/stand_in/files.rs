@@ -1,0 +1,115 @@
+//! The change back for files. A write to a stand-in counts as an eviction of the stored value, followed by a put.
+
+use std::fs::File;
+use std::io::Write;
+use std::sync::Arc;
+
+use super::directories::Alike;
+use crate::error::{Error, Kind, Result};
+use crate::format::record;
+use crate::key::{Key, Tenant};
+use crate::os::{self, SetTime, XattrMode};
+use crate::store::Store;
+use crate::store::disk::superseded::KeysByTenant;
+use crate::store::index::NodeId;
+use crate::store::space::ttl::own_ttl;
+use crate::store::space::verdict::STAND_IN_FILE_BYTES;
+use crate::store::survivors::descriptors::READABLE_XATTR;
+use crate::store::writing::publish::Owner;
+
+/// The most files that are carried for one tenant.
+const MOST_FILES: usize = 1024;
+
+impl Store {
+    /// Evicts the stored values of the keys that a stand-in has written or unlinked.
+    pub(super) fn drop_superseded(&self, written: &KeysByTenant) -> Result<()> {
+        let mut has_dropped = false;
+        for (tenant, keys) in written {
+            for id in keys.iter().filter_map(|key| self.value_of(tenant, key)) {
+                if self.is_unevictable(id) {
+                    log::warn!(
+                        "a value of tenant {tenant} was replaced in the stand-in, but stays since it cannot be evicted"
+                    );
+                    continue;
+                }
+                let (dir, name) = self.place(id)?;
+                self.unlink(dir, &name)?;
+                has_dropped = true;
+            }
+        }
+        if has_dropped { self.sync_names() } else { Ok(()) }
+    }
+
+    /// Puts the stand-in's files that were `written` during a scan.
+    pub(super) fn carry_files(self: &Arc<Self>, stand_in: &Store, written: &KeysByTenant, alike: &Alike) {
+        for (tenant, keys) in written {
+            for id in keys.iter().filter_map(|key| stand_in.value_of(tenant, key)).take(MOST_FILES) {
+                if let Err(e) = self.carry_file(stand_in, id, alike) {
+                    log::info!("a file that tenant {tenant} wrote to the stand-in is evicted: {e}");
+                }
+            }
+        }
+    }
+
+    fn is_unevictable(&self, id: NodeId) -> bool {
+        let index = self.index.lock();
+        index.is_never_evicted(id) || index.is_pinned_for_ever(id)
+    }
+
+    fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {
+        let (dir, name) = self.place_of_key(tenant, key).ok()?;
+        self.child(dir, &name).filter(|id| !self.is_directory(*id))
+    }
+
+    fn carry_file(self: &Arc<Self>, stand_in: &Store, id: NodeId, alike: &Alike) -> Result<()> {
+        let (parent, name) = stand_in.place(id)?;
+        let Some(&dir) = alike.get(&parent) else {
+            return Err(Error::new(Kind::AccessDenied, "its directory is not the same in the store"));
+        };
+        if self.child(dir, &name).is_some() {
+            return Err(Error::new(Kind::Exists, "its name is taken in the store"));
+        }
+        let value = stand_in.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
+        let attr = value.attr;
+        // A file with holes can be longer than the stand-in's limit.
+        if attr.size_bytes > STAND_IN_FILE_BYTES {
+            return Err(too_large());
+        }
+        let kind = stand_in.index.lock().get(id)?.kind;
+        let mut staged =
+            self.stage(dir, &name, kind, Owner { mode: attr.mode & 0o7777, uid: attr.uid, gid: attr.gid })?;
+        staged.expect_epoch(stand_in.home_of(id)?.epoch);
+        let mut file = &**staged.file();
+        file.write_all(&os::read_all(&value.file)?).map_err(|e| Error::os("cannot copy it", e))?;
+        if stand_in.has_acls() {
+            self.note_acls();
+        }
+        copy_small_attributes(&value.file, file)?;
+        if let Some(seconds) = own_ttl(&value.file)? {
+            self.set_ttl_of(file, Some(seconds))?;
+        }
+        os::set_times(file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
+        self.publish(&mut staged, false).map(drop)
+    }
+}
+
+/// Copies a file's extended attributes, unless they are larger than a stand-in's file may be.
+fn copy_small_attributes(from: &File, to: &File) -> Result<()> {
+    let mut bytes = 0;
+    for name in os::xattr_list(from)? {
+        if !name.starts_with("user.") || [record::XATTR, READABLE_XATTR].contains(&name.as_str()) {
+            continue;
+        }
+        let value = os::xattr_get(from, &name, 1 << 16)?.unwrap_or_default();
+        bytes += (name.len() + value.len()) as u64;
+        if bytes > STAND_IN_FILE_BYTES {
+            return Err(too_large());
+        }
+        os::xattr_set(to, &name, &value, XattrMode::Set)?;
+    }
+    Ok(())
+}
+
+fn too_large() -> Error {
+    Error::new(Kind::NoSpace, "it is larger than a file of settings")
+}

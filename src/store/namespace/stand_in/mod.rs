@@ -1,0 +1,54 @@
+//! A store that stands in for one that cannot serve.
+//!
+//! Engines do not start unless they can make directories and write small files of settings. A stand-in keeps those in
+//! memory, and refuses anything as large as a value (`space/verdict.rs`). `control/stand_in.rs` says what else it serves.
+
+pub(in crate::store) mod access;
+mod change_back;
+mod directories;
+mod epochs;
+mod files;
+mod origin;
+mod stored;
+
+use std::path::Path;
+
+use crate::error::Result;
+use crate::ledger::Applied;
+use crate::store::disk::superseded::OpeningStore;
+use crate::store::{MissingDrive, Store, StoreRoot};
+
+impl Store {
+    pub(crate) fn is_stand_in(&self) -> bool {
+        self.disk.health().is_stand_in()
+    }
+
+    /// Makes this store the stand-in for a drive.
+    pub(crate) fn stand_in_for(&self, drive: MissingDrive) {
+        self.disk.health().missing_drive.get_or_init(|| drive);
+    }
+
+    /// The drive that this store stands in for, if it does.
+    pub(crate) fn missing_drive(&self) -> Option<&MissingDrive> {
+        self.disk.health().missing_drive.get()
+    }
+
+    /// Makes this store the stand-in for the one at `path`, which another process is opening. That store has
+    /// applied or accepted the removals in `removed`.
+    pub(crate) fn stand_in_while_opening(
+        &self,
+        path: &Path,
+        removed: &Applied,
+        has_attached: bool,
+    ) -> Result<()> {
+        let layout = StoreRoot::shards_of(path)?.map(|shards| (shards, removed.clone()));
+        let opening = OpeningStore::new(path, layout, has_attached);
+        self.disk.health().opening.get_or_init(|| opening);
+        self.raise_epochs(removed)
+    }
+
+    /// The store that is being opened, if this one stands in for it.
+    pub(crate) fn opening_store(&self) -> Option<&Path> {
+        self.disk.health().opening.get().map(|store| &*store.path)
+    }
+}

@@ -1,0 +1,100 @@
+//! A stand-in's first directories, and the settings with which each began: its *origin*.
+//!
+//! The change back carries a changed setting only into a directory that equals the origin. The kernel has then checked
+//! the change against the store's true owner. A directory that a program has made or moved has no origin.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+
+use crate::config::TenantEviction;
+use crate::error::{Error, Result};
+use crate::format::layout;
+use crate::key::Tenant;
+use crate::os::{self, XattrMode};
+use crate::store::Store;
+use crate::store::index::{NodeId, ROOT};
+use crate::store::namespace::directory_settings::Directory;
+use crate::store::namespace::outline::Outline;
+
+/// The attribute of a stand-in's directory that has its first key and settings, as JSON.
+const ORIGIN: &str = "user.fencefs.origin";
+
+impl Store {
+    /// Gives this stand-in the outline's tenants that it lacks. One that `is_new` also gets the settings of the
+    /// directories that every store has.
+    pub(crate) fn adopt_tenants(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
+        self.raise_epochs(&outline.epochs())?;
+        for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
+        {
+            match (self.node_of_path(path), directory.limits()) {
+                (None, _) => self.adopt_directory(path, directory)?,
+                (Some(id), _) if is_new => self.configure(id, directory)?,
+                // Without the drive, the stand-in may not have known that this tenant never evicts.
+                (Some(id), Some(limits))
+                    if limits.evict == TenantEviction::Never && !self.index.lock().is_never_evicted(id) =>
+                {
+                    self.configure_limits(id, limits)?;
+                }
+                (Some(_), _) => {}
+            }
+        }
+        if is_new {
+            self.note_origin(ROOT)?;
+            self.note_origin(self.tenant_node(&Tenant::default_tenant())?)?;
+        }
+        Ok(())
+    }
+
+    /// Gives this stand-in the whole outline. It does so only once, so that a deleted directory stays away.
+    pub(crate) fn adopt_outline(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
+        if self.root.dir.stat(layout::OUTLINE)?.is_some() {
+            return Ok(());
+        }
+        self.adopt_tenants(outline, is_new)?;
+        for (path, directory) in outline.directories() {
+            if self.node_of_path(path).is_none() {
+                self.adopt_directory(path, directory)?;
+            }
+        }
+        self.save_outline(Some(&Outline::default()))
+    }
+
+    fn adopt_directory(self: &Arc<Self>, path: &str, directory: &Directory) -> Result<()> {
+        let Some((parent, name)) = self.place_of_path(path) else { return Ok(()) };
+        self.note_origin(self.make_described(parent, &name, directory)?)
+    }
+
+    /// Makes a directory's present settings its origin.
+    pub(super) fn note_origin(&self, id: NodeId) -> Result<()> {
+        let origin = (self.key_below_tenant(id)?, self.describe(id, None, true)?);
+        let text = serde_json::to_vec(&origin).unwrap_or_default();
+        self.with_descriptor(id, |fd| os::xattr_set(fd, ORIGIN, &text, XattrMode::Set))
+    }
+
+    pub(super) fn origin(&self, id: NodeId) -> Option<Directory> {
+        if id != ROOT && self.is_implied(id) {
+            return None;
+        }
+        let text = self.with_descriptor(id, |fd| os::xattr_get(fd, ORIGIN, 1 << 16)).ok()??;
+        let (key, directory): (String, _) = serde_json::from_slice(&text).ok()?;
+        (key == self.key_below_tenant(id).ok()?).then_some(directory)
+    }
+
+    fn key_below_tenant(&self, id: NodeId) -> Result<String> {
+        if id == ROOT || self.is_tenant_dir(id) {
+            return Ok(String::new());
+        }
+        Ok(crate::percent::encode(self.index.lock().key_of(id.slot())?.as_bytes()))
+    }
+
+    /// Calls `work` with the file that has a directory's attributes.
+    fn with_descriptor<T>(&self, id: NodeId, work: impl Fn(BorrowedFd<'_>) -> Result<T>) -> Result<T> {
+        if id == ROOT {
+            work(self.disk.tenants().as_fd())
+        } else if self.is_tenant_dir(id) {
+            self.home_of(id)?.top.with(|top| work(top.as_fd()))
+        } else {
+            work(self.attribute_file(id)?.ok_or_else(Error::no_key)?.as_fd())
+        }
+    }
+}

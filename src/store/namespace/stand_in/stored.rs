@@ -1,0 +1,142 @@
+//! What a stand-in reads from the store that is being opened.
+//!
+//! A record's path follows from its key, so the stand-in finds a single record without the index. It takes each
+//! directory from there at its first use, and the kernel then checks the true permissions.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use crate::error::{Error, Kind, Result};
+use crate::format::layout::{self, Shards};
+use crate::format::record::Record;
+use crate::format::renamed_directory;
+use crate::key::{Digest, RecordKind};
+use crate::os::access::{Credentials, Guard};
+use crate::os::{self, Dir};
+use crate::store::Store;
+use crate::store::disk::record_attribute::read_record_attribute;
+use crate::store::index::{NodeId, ROOT};
+use crate::store::namespace::directory_settings::Directory;
+use crate::store::space::retention::until_of;
+
+impl Store {
+    /// Makes a directory that this stand-in lacks, if the store has its record.
+    pub(crate) fn learn_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
+        let is_missing = || self.child(parent, name).is_none();
+        let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
+        let Some(record) = self.stored_record(parent, name, RecordKind::Directory)? else { return Ok(()) };
+        let directory = Directory::of_record(&record)?;
+        let _alone = opening.learning.lock();
+        if !is_missing() {
+            return Ok(());
+        }
+        // The first use of a volume brings an event loop here, which refuses every sync. These reach only a tmpfs.
+        let make = || self.note_origin(self.make_described(parent, name, &directory)?);
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, make);
+            let thread = thread.map_err(|e| Error::os("cannot start a thread", e))?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Makes a missing directory that a program still uses. Without a record, it gets its parent's owner and mode.
+    pub(crate) fn recall_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.learn_directory(parent, name)?;
+        match self.child(parent, name) {
+            Some(_) => Ok(()),
+            None => self.make_implied(parent, name).map(drop),
+        }
+    }
+
+    /// Whether the store may have something under this name that a new entry of `who` must not replace.
+    pub(crate) fn protects(
+        &self,
+        dir: NodeId,
+        name: &[u8],
+        kind: RecordKind,
+        who: impl FnOnce() -> Credentials,
+    ) -> bool {
+        let judge = || -> Result<bool> {
+            if self.is_renaming_stored(dir)?
+                || self.stored_record(dir, name, RecordKind::Directory)?.is_some()
+            {
+                return Ok(true);
+            }
+            let Some(file) = self.stored_record(dir, name, RecordKind::File)? else { return Ok(false) };
+            let record = read_record_attribute(&file)?.and_then(|packed| Record::decode(&packed).ok());
+            // The change back evicts a value only for another value.
+            if kind == RecordKind::Directory
+                || record.is_some_and(|record| record.pinned)
+                || until_of(&file)?.is_some()
+            {
+                return Ok(true);
+            }
+            let dir = self.governing(dir);
+            let attr = self.index.lock().dir(dir)?.attr;
+            let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
+            Ok(!who().may_take(guard, os::stat(&file)?.uid) || !self.has_stored_permissions(dir)?)
+        };
+        // The request itself reports a name that is wrong.
+        judge().unwrap_or_else(|e| e.is_of_disk())
+    }
+
+    /// Notes the unlink of a name that this stand-in lacks, if the store may have it.
+    pub(crate) fn supersede_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
+        let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
+        if !opening.has_attached && self.stored_record(dir, name, RecordKind::File)?.is_none() {
+            return Ok(());
+        }
+        let key = self.index.lock().key_in(dir, name)?;
+        opening.supersede(&self.home_of(dir)?.tenant, &key)
+    }
+
+    /// Whether a directory and those above it are as in the store. Those from a time without the drive may not be.
+    fn has_stored_permissions(&self, mut dir: NodeId) -> Result<bool> {
+        while dir != ROOT {
+            let (parent, name) = self.place(dir)?;
+            let stored = match parent {
+                ROOT => self.stored_tenant(dir)?.map(|top| Directory::of_top(&top)),
+                _ => self
+                    .stored_record(parent, &name, RecordKind::Directory)?
+                    .map(|it| Directory::of_record(&it)),
+            };
+            let own = self.describe(dir, None, true)?;
+            if stored.transpose()?.is_some_and(|stored| !stored.has_permissions_of(&own)) {
+                return Ok(false);
+            }
+            dir = parent;
+        }
+        Ok(true)
+    }
+
+    /// Whether the rename of a directory has left some records of a node's tenant under their old keys.
+    fn is_renaming_stored(&self, id: NodeId) -> Result<bool> {
+        let Some((epoch, _)) = self.stored_epoch(id)? else { return Ok(false) };
+        Ok(os::xattr_list(&epoch)?.iter().any(|name| name == renamed_directory::XATTR))
+    }
+
+    fn stored_record(&self, dir: NodeId, name: &[u8], kind: RecordKind) -> Result<Option<File>> {
+        let Some((epoch, shards)) = self.stored_epoch(dir)? else { return Ok(None) };
+        let key = self.index.lock().key_in(dir, name)?;
+        let digest = Digest::of(&self.home_of(dir)?.tenant, key.as_bytes(), kind);
+        epoch.open_file(format!("{}/{digest}", shards.path(digest)), false)
+    }
+
+    /// The store's directory with the records of a node's tenant, and how they are spread in it.
+    fn stored_epoch(&self, id: NodeId) -> Result<Option<(Dir, Shards)>> {
+        let layout = self.disk.health().opening.get().and_then(|opening| opening.layout.as_ref());
+        let Some(((shards, removed), top)) = layout.zip(self.stored_tenant(id)?) else { return Ok(None) };
+        let epoch = removed.epoch_of(&self.home_of(id)?.tenant);
+        Ok(top.open_dir_if_any(epoch.to_string())?.map(|dir| (dir, *shards)))
+    }
+
+    /// The store's directory for a node's tenant.
+    fn stored_tenant(&self, id: NodeId) -> Result<Option<Dir>> {
+        let Some(opening) = self.disk.health().opening.get().filter(|_| id != ROOT) else { return Ok(None) };
+        let tenants = opening.path.join(layout::DATA).join(layout::TENANTS);
+        match Dir::open_root(&tenants.join(self.home_of(id)?.tenant.as_str())) {
+            Err(e) if e.kind() == Kind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+}
