@@ -12,7 +12,7 @@ from typing import Any
 
 from engineslib import changes, images, manual, models, tenant
 from engineslib.chat_checks import chat
-from engineslib.outage import outage
+from engineslib.outage import boot, outage
 from engineslib.process import free_port, until
 from engineslib.router import Router
 from engineslib.router_checks import indexer, routing
@@ -428,7 +428,7 @@ def no_drive(session: Session) -> str:
     for prompt in prompts:
         session.compute(prompt)
     session.stop()
-    with tenant.without_drive(session.mount) as bring_drive, contextlib.ExitStack() as stack:
+    with tenant.without_drive(session.mount, "--max-wait=1s") as bring_drive, contextlib.ExitStack() as stack:
         stack.callback(session.stop)
         session.prepare_tenants()
         cached = [session.ask_from_disk(prompt).cached_tokens for prompt in prompts * 2]
@@ -442,5 +442,5 @@ def no_drive(session: Session) -> str:
 CHECKS: dict[str, Callable[[Session], str]] = {
     check.__name__.replace("_", "-"): check
     for check in (damage, evict, remove, kill, freeze, events, indexer, routing, share, system_prompt, restart, retain, chat, weights,
-                  names, lora, dtype, layout, pixels, read_once, hosts, drive, no_drive, outage)
+                  names, lora, dtype, layout, pixels, read_once, hosts, drive, no_drive, boot, outage)
 }

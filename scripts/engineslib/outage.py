@@ -1,4 +1,4 @@
-"""The check that an engine never waits for the store."""
+"""The checks that an engine never waits for the store."""
 
 import contextlib
 import json
@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from clientslib.mount import Mount
@@ -32,7 +33,7 @@ def _is_scanning(daemon: int) -> bool:
     return False
 
 
-def _crash_and_scan_slowly(mount: Mount) -> None:
+def _crash_and_scan_slowly(mount: Mount, meanwhile: Callable[[], object]) -> None:
     """Kills the daemon, and pauses the next one in the middle of its scan."""
     lock = Path(mount.store, "lock")
     killed = int(lock.read_text())
@@ -42,15 +43,16 @@ def _crash_and_scan_slowly(mount: Mount) -> None:
     assert until(lambda: _is_scanning(daemon), 30, 0.001), "the next daemon does not scan"
     os.kill(daemon, signal.SIGSTOP)
     try:
-        time.sleep(SCAN_SECONDS)
+        meanwhile()
         assert _has_state(mount, "opening"), "no stand-in serves"
     finally:
         os.kill(daemon, signal.SIGCONT)
     assert until(lambda: _has_state(mount, "ready"), 60), "the store does not open"
 
 
-def outage(session: Session) -> str:
-    """Answers stay right and quick through a scan of a minute, and through a drive's death and replacement."""
+@contextlib.contextmanager
+def _large_store(session: Session) -> Iterator[Callable[[], None]]:
+    """Makes the mount anew with the guide's options, and gives the function that brings a blank drive."""
     mount = session.mount
     session.stop()
     with tenant.without_drive(mount, "--max-wait=1s", "--watchdog=never") as bring_drive, contextlib.ExitStack() as stack:
@@ -59,6 +61,21 @@ def outage(session: Session) -> str:
         session.prepare_tenants()
         for number in range(OTHER_KEYS):
             Path(mount.mountpoint, "default", str(number)).touch()
+        yield bring_drive
+
+
+def boot(session: Session) -> str:
+    """The server starts during a scan, and answers. Afterwards it stores and hits without a restart."""
+    with _large_store(session):
+        _crash_and_scan_slowly(session.mount, lambda: session.compute(session.new_prompt()))
+        session.assert_disk_tier_works()
+    return "an answer during the scan, and a whole prompt from the store afterwards"
+
+
+def outage(session: Session) -> str:
+    """Answers stay right and quick through a scan of a minute, and through a drive's death and replacement."""
+    mount = session.mount
+    with _large_store(session) as bring_drive:
         stored = session.new_prompt()
         session.store(stored)
 
@@ -68,7 +85,7 @@ def outage(session: Session) -> str:
             assert until(lambda: subprocess.run(unmount, capture_output=True, check=False).returncode == 0, 60), "the drive stays busy"
 
         usual = session.serve_during([lambda: None] * 3)
-        scan = session.serve_during([lambda: _crash_and_scan_slowly(mount)])
+        scan = session.serve_during([lambda: _crash_and_scan_slowly(mount, lambda: time.sleep(SCAN_SECONDS))])
         assert_whole(session.ask_from_disk(stored))
         replacement = session.serve_during([lose_drive, bring_drive])
         session.assert_disk_tier_works()

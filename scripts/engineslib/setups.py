@@ -37,14 +37,14 @@ class Setup:
 NATIVE_PLUGIN = {"class_name": {"type": "native_plugin", "module_path": "fencefs.lmcache", "class_name": "FencefsConnector"}}
 README = Setup(Vllm, "README.md", "vllm serve", ())
 SETUPS = {
-    "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', (*BACKEND_CHECKS, "outage")),
+    "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', (*BACKEND_CHECKS, "boot", "outage")),
     "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", (*ADAPTER_CHECKS, "indexer", "routing", "chat"),
                           json=manual.router_settings(ADAPTERS_PAGE, Vllm.COLUMN)),
     "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
     "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS),
     "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ADAPTER_CHECKS),
     "lmcache-fencefs-native": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ("restart",), json=NATIVE_PLUGIN),
-    "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", BACKEND_CHECKS, "setfattr"),
+    "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", (*BACKEND_CHECKS, "boot"), "setfattr"),
     "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS),
     "sglang-nixl": Setup(Sglang, CLIENTS_PAGE, "backend nixl", BACKEND_CHECKS, "setfattr"),
     "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", (*ADAPTER_CHECKS, "indexer", "chat"),
