@@ -13,3 +13,5 @@ declare -gA CONDA_VERSIONS=(
     [micromamba]=2.9.0
     [shellcheck]=0.10.0
 )
+# scripts/tsan installs this toolchain if the machine has no nightly one.
+NIGHTLY_RUST=nightly-2026-05-20

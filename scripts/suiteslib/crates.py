@@ -13,10 +13,10 @@ def program(args, name):
 
 
 def install(args, name):
-    if not os.path.exists(program(args, name)):
+    [pinned] = re.findall(rf"\[{name}\]=([\d.]+)", VERSIONS.read_text())
+    if not os.path.exists(program(args, name)) or pinned not in version(args, name):
         print(f"building {name}", flush=True)
         target = os.path.join(args.tools, "target")
-        [pinned] = re.findall(rf"\[{name}\]=([\d.]+)", VERSIONS.read_text())
         subprocess.run(["cargo", "install", "--locked", "--debug", "--root", args.tools, "--target-dir", target, f"{name}@{pinned}"],
                        check=True, timeout=1800)
 
