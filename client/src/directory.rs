@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use rustix::io::Errno;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -138,7 +139,13 @@ impl Directory {
     }
 
     fn find_tenant(&self) -> Result<Option<Tenant>> {
-        if !self.path.try_exists()? && is_below_fencefs(&self.path) {
+        let exists = self.path.try_exists().inspect_err(|e| {
+            // A stand-in without its drive answers so in a tenant that never evicts.
+            if Errno::from_io_error(e) == Some(Errno::NODEV) && is_below_fencefs(&self.path) {
+                self.has_stand_in.store(true, Ordering::Relaxed);
+            }
+        })?;
+        if !exists && is_below_fencefs(&self.path) {
             fs::create_dir_all(&self.path).map_err(|e| {
                 if e.kind() == ErrorKind::InvalidInput { invalid(TENANT_NAME_RULE) } else { e }
             })?;

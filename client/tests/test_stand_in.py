@@ -32,3 +32,22 @@ def test_a_reload_from_a_stand_in_ends_the_failure_that_the_stand_in_began(mount
             assert all(load(cache, new, 4096))
             assert not any(cache.delete(old).failed) and not any(cache.contains(old))
         bad.run("umount", bad.root)
+
+
+def test_a_cache_opens_below_a_tenant_that_never_evicts_while_the_drive_is_missing(mounts, tmp_path):
+    drive = tmp_path / "drive"
+    with loop_disk(tmp_path / "image", drive):
+        device = run("findmnt", "-no", "SOURCE", drive).strip()
+        mount = mounts(disk=drive)
+        mount.run("umount", mount.root)
+        with open(device, "rb"):
+            run("umount", "--lazy", drive)
+            try:
+                mount.run("mount", mount.store, mount.root, f"--require-drive={drive}", PRESET, "--no-keep-awake", "--serve-without-drive")
+                mount.run("quota", mount.tenant, "10MiB", "--evict=never")
+                cache = fencefs.Cache([mount.tenant / "model"])
+            finally:
+                run("mount", device, drive)
+        with cache:
+            wait_for(lambda: all(put(cache, names("new", 2))))
+        mount.run("umount", mount.root)

@@ -78,3 +78,17 @@ fn a_volume_outlasts_a_guessed_mode_and_a_made_up_owner_is_not_carried() {
            [ "$(stat -c '%u %a' $M/private)" = '2000 700' ]; stop $engine; $F umount $R"#,
     );
 }
+
+#[test]
+fn the_scan_of_a_returning_drive_trusts_nothing_from_the_time_without_it() {
+    with_slow_store(
+        r#"options="--require-drive $W/disk --serve-without-drive"; start $options; becomes ready
+           echo old > $M/key; $F pin --for 1h $M/key; install -d -m 700 -o 2000 $R/team; mkdir $R/team/model
+           echo private > $R/team/model/key; $F umount $R; umount disk; mkfifo go
+           start $options; becomes disk_failed; echo lost > $M/key; mkdir -p $R/team/model
+           setpriv --bounding-set -all --inh-caps -all sh -c "cd $R/team/model; echo >&5; read _ < $W/go; cat key" > seen & confined=$!
+           read -rt 30 -u 5; hold; mount -o loop img disk; becomes opening
+           waits sh -c "echo more >> $M/key"; release; have_waited; [ "$(echo $(cat $M/key))" = 'old more' ]
+           echo > go; wait $confined || true; [ ! -s seen ]; $F umount $R"#,
+    );
+}

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from clientslib.mount import Mount
@@ -27,23 +28,24 @@ def _has_state(mount: Mount, state: str) -> bool:
     return False
 
 
-def _is_scanning(daemon: int) -> bool:
+def _has_thread(process: int | str, prefix: str) -> bool:
     with contextlib.suppress(OSError):
-        return any(name.read_text().startswith("fencefs-walk") for name in Path(f"/proc/{daemon}/task").glob("*/comm"))
+        return any(name.read_text().startswith(prefix) for name in Path("/proc").glob(f"{process}/task/*/comm"))
     return False
 
 
-def _crash_and_scan_slowly(mount: Mount, meanwhile: Callable[[], object]) -> None:
+@contextlib.contextmanager
+def _paused_scan(mount: Mount) -> Iterator[None]:
     """Kills the daemon, and pauses the next one in the middle of its scan."""
     lock = Path(mount.store, "lock")
     killed = int(lock.read_text())
     os.kill(killed, signal.SIGKILL)
     assert until(lambda: int(lock.read_text()) != killed, 30, 0.001), "no daemon follows"
     daemon = int(lock.read_text())
-    assert until(lambda: _is_scanning(daemon), 30, 0.001), "the next daemon does not scan"
+    assert until(lambda: _has_thread(daemon, "fencefs-walk"), 30, 0.001), "the next daemon does not scan"
     os.kill(daemon, signal.SIGSTOP)
     try:
-        meanwhile()
+        yield
         assert _has_state(mount, "opening"), "no stand-in serves"
     finally:
         os.kill(daemon, signal.SIGCONT)
@@ -65,11 +67,15 @@ def _large_store(session: Session) -> Iterator[Callable[[], None]]:
 
 
 def boot(session: Session) -> str:
-    """The server starts during a scan, and answers. Afterwards it stores and hits without a restart."""
-    with _large_store(session):
-        _crash_and_scan_slowly(session.mount, lambda: session.compute(session.new_prompt()))
+    """The server starts during a scan, which lasts until it answers or waits. Afterwards it stores and hits without a restart."""
+    with _large_store(session), ThreadPoolExecutor(1) as thread:
+        with _paused_scan(session.mount):
+            answer = thread.submit(session.compute, session.new_prompt())
+            assert until(lambda: answer.done() or _has_thread("[0-9]*", "fencefs-held"), 900), "the server does not start"
+            start = "an answer during the scan" if answer.done() else "a start that waited for the store"
+        answer.result()
         session.assert_disk_tier_works()
-    return "an answer during the scan, and a whole prompt from the store afterwards"
+    return f"{start}, and a whole prompt from the store afterwards"
 
 
 def outage(session: Session) -> str:
@@ -79,13 +85,17 @@ def outage(session: Session) -> str:
         stored = session.new_prompt()
         session.store(stored)
 
+        def scan_slowly() -> None:
+            with _paused_scan(mount):
+                time.sleep(SCAN_SECONDS)
+
         def lose_drive() -> None:
             tenant.fail_drive(session.tenant)
             unmount = ["umount", os.path.dirname(mount.store)]
             assert until(lambda: subprocess.run(unmount, capture_output=True, check=False).returncode == 0, 60), "the drive stays busy"
 
         usual = session.serve_during([lambda: None] * 3)
-        scan = session.serve_during([lambda: _crash_and_scan_slowly(mount, lambda: time.sleep(SCAN_SECONDS))])
+        scan = session.serve_during([scan_slowly])
         assert_whole(session.ask_from_disk(stored))
         replacement = session.serve_during([lose_drive, bring_drive])
         session.assert_disk_tier_works()

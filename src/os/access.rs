@@ -71,10 +71,10 @@ impl Credentials {
         Credentials { uid, gid, groups: Some(Vec::new()), capabilities, mapping: None }
     }
 
-    /// A user with these groups, in the IDs that files have.
+    /// A user with these groups, in the IDs that files have, and with no capability.
     pub(crate) fn with_groups(uid: u32, groups: &[u32]) -> Credentials {
         let gid = groups.first().copied().unwrap_or(u32::MAX);
-        Credentials { groups: Some(groups.to_vec()), ..Credentials::plain(uid, gid) }
+        Credentials { groups: Some(groups.to_vec()), capabilities: 0, ..Credentials::plain(uid, gid) }
     }
 
     /// The known groups, in the IDs that files have.
@@ -91,6 +91,11 @@ impl Credentials {
     fn reaches(&self, uid: u32, gid: Option<u32>) -> bool {
         let covers = |map: &Mapping| map.users.covers(uid) && gid.is_none_or(|gid| map.groups.covers(gid));
         self.mapping.as_ref().is_none_or(covers)
+    }
+
+    /// Whether a capability lets this user search directories whatever their permissions are.
+    pub(crate) fn searches_everywhere(&self) -> bool {
+        self.overrides(SEARCH, libc::S_IFDIR)
     }
 
     fn has(&self, capability: u32) -> bool {

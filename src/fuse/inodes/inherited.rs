@@ -98,7 +98,12 @@ pub(in crate::fuse) struct InheritedInodes {
 }
 
 /// What stands at a place now.
-fn find(store: &Store, top: NodeId, places: &Places, (mut parent, word): (u64, &str)) -> Option<NodeId> {
+fn find(store: &Store, top: NodeId, places: &Places, place: (u64, &str)) -> Option<NodeId> {
+    path_to(places, place)?.iter().try_fold(top, |dir, name| store.child(dir, name))
+}
+
+/// The names that lead from the root of the mount to a place.
+fn path_to(places: &Places, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u8>>> {
     let mut words = vec![word];
     while parent != ROOT.0 {
         // A text that leads in a circle leads nowhere.
@@ -107,7 +112,7 @@ fn find(store: &Store, top: NodeId, places: &Places, (mut parent, word): (u64, &
         words.push(word);
         parent = above;
     }
-    words.iter().rev().try_fold(top, |dir, word| store.child(dir, &decode(word.as_bytes())?))
+    words.iter().rev().map(|word| decode(word.as_bytes())).collect()
 }
 
 impl InheritedInodes {
@@ -172,11 +177,12 @@ impl InheritedInodes {
 
     /// The directories that a stand-in has opened to a user whom the store does not admit.
     fn closed_to(&self, searches: &Searches) -> HashSet<u64> {
-        let stored = |number| match number == ROOT.0 {
-            true => Some(self.top),
-            false => {
-                find(&self.store, self.top, &self.places, self.places.place(self.places.of_number(number)?))
+        let stored = |number| {
+            if number == ROOT.0 {
+                return Some(self.top);
             }
+            let path = path_to(&self.places, self.places.place(self.places.of_number(number)?))?;
+            path.iter().try_fold(self.top, |dir, name| self.store.child_even_if_hidden(dir, name))
         };
         let mut closed = HashSet::new();
         for (number, user) in searches.iter() {

@@ -59,12 +59,13 @@ impl Fs {
     fn note_search(&self, who: Caller, dir: NodeId) {
         let settings = &self.settings;
         // With these options, the stored owners and modes do not decide.
-        if who.uid == 0 || settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
+        if settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
             return;
         }
-        let user = User::of(&who.credentials());
-        // Any other caller has a capability, which admits it in the store too.
-        if self.store.may_search(&user, dir) {
+        let credentials = who.credentials();
+        let user = User::of(&credentials);
+        // A capability admits its holder in the store too. A caller whom the permissions do not admit has one.
+        if !credentials.searches_everywhere() && self.store.may_search(&user, dir) {
             self.inodes.note_search(dir, user);
         }
     }

@@ -45,6 +45,10 @@ impl OpeningStore {
         OpeningStore { path: path.to_owned(), layout, has_attached, learning: Mutex::default(), listed }
     }
 
+    pub(in crate::store) fn is_listed(&self, tenant: &Tenant, key: &Key) -> bool {
+        self.listed.lock().get(tenant).is_some_and(|keys| keys.contains(key))
+    }
+
     /// Lists a key durably.
     pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         match self.listed.lock().get(tenant) {

@@ -125,7 +125,7 @@ impl Outline {
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
-        Ok(Some(Outline { storage_id, directories, removals: BTreeMap::new() }))
+        Ok(Some(Outline { storage_id, directories, removals: self.removals.clone() }))
     }
 }
 

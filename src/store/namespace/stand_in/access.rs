@@ -5,7 +5,7 @@ use crate::os;
 use crate::os::access::{Credentials, Guard, SEARCH, WRITE};
 use crate::os::acl::Acl;
 use crate::store::Store;
-use crate::store::index::{NodeId, ROOT};
+use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::removal::kept_directories::ACCESS_ACL;
 
 /// A user with its groups, in the IDs that files have.
@@ -25,6 +25,11 @@ impl User {
 }
 
 impl Store {
+    /// Like [`Store::child`], but also finds what a pending removal hides. The removal may bring a directory back.
+    pub(crate) fn child_even_if_hidden(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
+        self.index.lock().child(parent, name)
+    }
+
     /// Whether a user may look names up in a directory, or as its owner could allow that.
     pub(crate) fn may_search(&self, user: &User, dir: NodeId) -> bool {
         self.is_owner(user, dir) || self.grants(user, dir, SEARCH)
@@ -36,7 +41,7 @@ impl Store {
             std::iter::successors(Some(dir), |id| self.parent(*id).ok()).take_while(|id| *id != ROOT);
         // A user's volume may be a bind mount of a directory whose parents are closed to that user.
         let is_in_reach = self.is_owner(user, dir) || path.all(|id| self.grants(user, id, SEARCH));
-        is_in_reach && self.grants(user, dir, WRITE)
+        user.uid == 0 || is_in_reach && self.grants(user, dir, WRITE)
     }
 
     fn is_owner(&self, user: &User, dir: NodeId) -> bool {
@@ -44,8 +49,10 @@ impl Store {
     }
 
     fn grants(&self, user: &User, id: NodeId, wants: u32) -> bool {
-        let (Ok(Some(node)), Ok(acl)) = (self.attr(id), self.access_acl(id)) else { return false };
-        let os::Attr { mode, uid, gid, .. } = node.attr;
+        let Ok(DirAttr { mode, uid, gid, .. }) = self.index.lock().dir(id).map(|dir| dir.attr) else {
+            return false;
+        };
+        let Ok(acl) = self.access_acl(id) else { return false };
         Credentials::with_groups(user.uid, &user.groups)
             .may(wants, Guard { mode, uid, gid, acl: acl.as_ref() })
     }

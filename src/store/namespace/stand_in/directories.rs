@@ -70,6 +70,10 @@ impl Carrier<'_> {
                 queue.push_back((child, stored));
             }
         }
+        if !recorded.is_empty() {
+            let why = format!("it has used more than {} directories", limits::STAND_IN_DIRECTORIES);
+            return outcome.and(Err(Error::new(Kind::NoSpace, why)));
+        }
         outcome
     }
 
@@ -111,12 +115,22 @@ impl Carrier<'_> {
 
     /// Repeats the changes to a directory's permissions and limits, where the store has those that the stand-in began with.
     fn carry_settings(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
-        let Some(origin) = self.stand_in.origin(id) else { return Ok(()) };
         let now = self.stand_in.describe(id, None, true)?;
         if self.is_blank {
             return self.store.configure(stored_id, &now);
         }
         let stored = self.store.describe(stored_id, None, true)?;
+        let Some(origin) = self.stand_in.origin(id) else {
+            // A stand-in cannot see a directory that has no record, so its owner may have made it anew.
+            let is_made_anew =
+                id != ROOT && self.store.is_implied(stored_id) && !self.stand_in.is_implied(id);
+            let is_owners = now.owner().uid == stored.owner().uid;
+            return if is_made_anew && is_owners {
+                self.store.configure_permissions(stored_id, &now)
+            } else {
+                Ok(())
+            };
+        };
         if !now.has_permissions_of(&origin) && stored.has_permissions_of(&origin) {
             self.store.configure_permissions(stored_id, &now.clone().with_unchecked_directories())?;
         }

@@ -10,8 +10,8 @@ use crate::format::record;
 use crate::key::{Key, Tenant};
 use crate::os::{self, SetTime, XattrMode};
 use crate::store::Store;
-use crate::store::disk::superseded::KeysByTenant;
-use crate::store::index::NodeId;
+use crate::store::disk::superseded::{KeysByTenant, OpeningStore};
+use crate::store::index::{NodeId, NodeState};
 use crate::store::space::ttl::own_ttl;
 use crate::store::space::verdict::STAND_IN_FILE_BYTES;
 use crate::store::survivors::descriptors::READABLE_XATTR;
@@ -21,6 +21,18 @@ use crate::store::writing::publish::Owner;
 const MOST_FILES: usize = 1024;
 
 impl Store {
+    /// Evicts the files that this stand-in got without the drive, since nobody has checked their names against the store.
+    pub(super) fn evict_unlisted(&self, opening: &OpeningStore) -> Result<()> {
+        for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
+            let identity = self.identity(id)?;
+            if !opening.is_listed(&identity.tenant, &identity.key) {
+                let (dir, name) = self.place(id)?;
+                self.unlink(dir, &name)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Evicts the stored values of the keys that a stand-in has written or unlinked.
     pub(super) fn drop_superseded(&self, written: &KeysByTenant) -> Result<()> {
         let mut has_dropped = false;
@@ -51,9 +63,9 @@ impl Store {
         }
     }
 
-    fn is_unevictable(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_unevictable(&self, id: NodeId) -> bool {
         let index = self.index.lock();
-        index.is_never_evicted(id) || index.is_pinned_for_ever(id)
+        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.retained_until(id).is_some()
     }
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {

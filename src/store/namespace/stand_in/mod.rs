@@ -43,6 +43,7 @@ impl Store {
     ) -> Result<()> {
         let layout = StoreRoot::shards_of(path)?.map(|shards| (shards, removed.clone()));
         let opening = OpeningStore::new(path, layout, has_attached);
+        self.evict_unlisted(&opening)?;
         self.disk.health().opening.get_or_init(|| opening);
         self.raise_epochs(removed)
     }

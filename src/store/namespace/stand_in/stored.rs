@@ -83,7 +83,9 @@ impl Store {
     /// Notes the unlink of a name that this stand-in lacks, if the store may have it.
     pub(crate) fn supersede_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
         let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
-        if !opening.has_attached && self.stored_record(dir, name, RecordKind::File)?.is_none() {
+        // The temporary names of refused puts would fill the list, and Mooncake's keys have no such names.
+        let may_be_attached = opening.has_attached && !name.windows(4).any(|part| part == b".tmp");
+        if !may_be_attached && self.stored_record(dir, name, RecordKind::File)?.is_none() {
             return Ok(());
         }
         let key = self.index.lock().key_in(dir, name)?;

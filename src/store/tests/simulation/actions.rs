@@ -90,7 +90,7 @@ impl World<'_> {
                 let listed =
                     OpeningStore::new(store.path(), None, false).supersede(&identity.tenant, &identity.key);
                 let id = node(&store, path)?;
-                let is_unevictable = store.is_pinned(id) || store.index.lock().is_never_evicted(id);
+                let is_unevictable = store.is_unevictable(id);
                 let dropped = match listed {
                     // The change back leaves such a value, so the unlink that has waited for the store must find it.
                     Ok(()) if is_unevictable => store.change_back(None, &Default::default()).and_then(|()| {
