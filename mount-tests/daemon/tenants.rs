@@ -255,3 +255,23 @@ fn a_reload_in_place_that_fails_late_undoes_its_tenants() {
     assert!(said.contains("line 6: cannot set up tenant c"), "{said}");
     assert_eq!((tenants(&m), m.status_number("keys"), m.pid()), (before, 4, daemon));
 }
+
+#[test]
+fn a_declared_tenant_that_is_made_again_has_its_declared_settings() {
+    if !crate::harness::can_mount() {
+        return;
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "[a]\nmode = \"0700\"\nquota = \"1MiB\"\nttl = \"1h\"\nkeep_directories = true\n")
+        .unwrap();
+    let m = Builder::new().arg("--tenants").arg(file.path()).mount();
+    m.shell(
+        "umask 022; rm -rf $R/a; mkdir $R/a $R/b
+         [ $(stat -c %a $R/a) = 700 ]; [ $(stat -c %a $R/b) = 755 ]
+         [ $(getfattr --only-values -n user.fencefs.keep_directories $R/a) = 1 ]",
+    )
+    .ok();
+    let (_, limits) = m.control("quota tenant=a");
+    assert_eq!(limits["quota_bytes"], 1 << 20);
+    assert_eq!(limits["ttl_seconds"], 3600);
+}

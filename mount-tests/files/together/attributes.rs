@@ -99,3 +99,47 @@ assert {MODE} == 0o600 or has_timed_out"
         writer.run("close.join()");
     });
 }
+
+/// The second writer replaces the key, so the first one's publication merges the key's attributes into its value.
+#[test]
+fn a_writers_attribute_outlasts_a_close_beside_it() {
+    with_key(|m| {
+        for name in ["user.note", "user.fencefs.ttl"] {
+            let mut writer = overwriter(m);
+            overwriter(m).run("os.close(fd)");
+            let publication = publish_until(m, &mut writer, "publish.inherit");
+            let sharing = Barrier::at(m, "xattr.share");
+            let published = Barrier::at(m, "close.published");
+            writer.begin(&format!("os.setxattr(fd, '{name}', b'900'); close.join(); os.close(fd)"));
+            wait_until_stuck(m, &writer);
+            drop(publication);
+            drop(published.hold_first());
+            drop(sharing);
+            assert!(writer.finish().get("ok").is_some());
+            assert_eq!(m.peer().text(&format!("os.getxattr(M + '/k', '{name}')")), "900");
+        }
+    });
+}
+
+#[test]
+fn a_late_publication_changes_no_time_that_was_set_or_seen() {
+    each_with(
+        |builder: Builder| builder.barriers().arg("--defer-temp-files"),
+        |m| {
+            let mut a = m.peer();
+            a.run("def times(path): found = os.stat(path); return found.st_mtime_ns, found.st_ctime_ns");
+            for (dir, change) in [("seen", "pass"), ("set", "os.utime(D, (7, 7))")] {
+                let timer = Barrier::at(m, "close.overdue");
+                a.run(&format!("D = M + '/{dir}'; os.mkdir(D); write(D + '/k.tmp', b'v'); {change}"));
+                let before = a.run("times(D)");
+                drop(timer);
+                assert_eq!(a.text("os.listdir(D)[0]"), "k.tmp");
+                assert_eq!(a.run("times(D)"), before, "{dir}");
+            }
+            m.shell(
+                "touch -d @7 $W/empty; touch $M/k; cp -p $W/empty $M/k; at_rest $R; [ $(stat -c %Y $M/k) = 7 ]",
+            )
+            .ok();
+        },
+    );
+}

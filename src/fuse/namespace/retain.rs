@@ -2,7 +2,6 @@
 
 use super::access::require;
 use super::batch_caller::BatchCaller;
-use super::subject::Subject;
 use crate::control::permission::read_only;
 use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
@@ -28,13 +27,9 @@ impl Fs {
 
     /// Retains a file for `seconds`. 0 ends its retention.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
-        match self.subject_to_change(who, id)? {
-            Subject::Staged(writing) => writing
-                .unless_published(|staged| self.store.capacity().set_retention_of(staged.file(), seconds))
-                .unwrap_or_else(|| self.store.set_retention(writing.node, seconds)),
-            Subject::Unlinked(file) => self.store.capacity().set_retention_of(&file, seconds),
-            Subject::Key => self.store.set_retention(id, seconds),
-        }?;
+        self.subject_to_change(who, id)?
+            .change_attribute(UNTIL_XATTR, |file| self.store.capacity().set_retention_of(file, seconds))
+            .unwrap_or_else(|| self.store.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
         let file = if self.written_for(id).is_empty() { None } else { self.attributes(who, id)? };
         let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();

@@ -17,6 +17,8 @@
 //!
 //! - A directory's timestamps also change when a key in the directory is overwritten. After a crash of the
 //!   daemon, they can go back to earlier values.
+//! - The daemon finishes a value just after close(2) has returned. That can move the value's `st_ctime` once
+//!   more, and for an empty overwrite also the times of its directory. It undoes no time that was set.
 //! - With passthrough, access times are updated according to the mount options of the store's filesystem.
 //! - The times of directories are kept in memory, and saved at a clean stop.
 
@@ -99,7 +101,9 @@ impl Fs {
         };
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.unpublished(who, id).is_some()));
         let is_slow = cuts || self.store.is_attached(id) || self.store.is_cold(id);
-        self.schedule_on_node(who, id, Plan::change(is_slow), reply, run, answer);
+        // The last close of an overwrite changes its directory's times.
+        let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.closing_at(id, None) };
+        self.schedule_on_node(who, id, Plan { after, ..Plan::change(is_slow) }, reply, run, answer);
     }
 
     /// The key of a changed inode, if the kernel's entry for it may lead to another inode that lacks the change. That is so if the inode

@@ -40,6 +40,27 @@ impl Subject {
             Subject::Key => None,
         }
     }
+
+    /// Changes the attribute `name` of its file. Returns `None` if the store must be asked for that file.
+    ///
+    /// A publication replaces the attributes that are not marked as the writer's own. So none may run between
+    /// the change and the mark.
+    pub(super) fn change_attribute<T>(
+        &self,
+        name: &str,
+        change: impl FnOnce(&File) -> Result<T>,
+    ) -> Option<Result<T>> {
+        match self {
+            Subject::Staged(writing) => {
+                let changed = writing.unless_published(|_| {
+                    change(&writing.file).inspect(|_| writing.integrity.set_own_attribute(name, true))
+                });
+                Some(changed.unwrap_or_else(|| Err(Error::raced())))
+            }
+            Subject::Unlinked(file) => Some(change(file)),
+            Subject::Key => None,
+        }
+    }
 }
 
 impl Fs {
@@ -133,8 +154,8 @@ impl Fs {
         name: &str,
         value: Option<&[u8]>,
     ) -> Result<()> {
-        if let Some(own) = self.unpublished(who, id) {
-            own.integrity.set_own_attribute(name, true);
+        stall!("xattr.share");
+        if self.unpublished(who, id).is_some() {
             return Ok(());
         }
         self.written_for(id).iter().try_for_each(|other| {

@@ -205,6 +205,7 @@ impl Fs {
                 // Before the change, which a publication would otherwise replace by the key's pin.
                 self.share_attribute(who, id, PIN, None)?;
                 let Subject::Staged(writing) = subject else { return self.store.set_pinned(id, pinned) };
+                writing.integrity.set_own_attribute(PIN, true);
                 if !pinned {
                     self.set_retention(who, id, 0)?;
                 }
@@ -263,23 +264,25 @@ impl Fs {
         value: &[u8],
         mode: XattrMode,
     ) -> Result<()> {
-        let Some(file) = subject.file() else {
+        let write = |file: &_| {
+            // Its publication counts the space.
+            self.store.hold_room_for_record(id, file)?;
+            self.store.write_attribute(file, (name, value), mode)
+        };
+        subject.change_attribute(name, write).unwrap_or_else(|| {
             let written =
                 self.change_record(id, |file| self.store.set_attribute(id, &file, (name, value), mode))?;
             let why = "the root and tenant directories cannot have user attributes";
-            return written.ok_or_else(|| Error::new(Kind::Unsupported, why));
-        };
-        // Its publication counts the space.
-        self.store.hold_room_for_record(id, &file)?;
-        self.store.write_attribute(&file, (name, value), mode)
+            written.ok_or_else(|| Error::new(Kind::Unsupported, why))
+        })
     }
 
     /// Removes an attribute; whether it was there.
     fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
         let of_record =
             |file| os::xattr_remove(&file, name).and_then(|had| self.store.recount(id, &file).map(|()| had));
-        match subject.file() {
-            Some(file) => os::xattr_remove(&*file, name),
+        match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
+            Some(removed) => removed,
             None => Ok(self.change_record(id, of_record)? == Some(true)),
         }
     }
@@ -302,14 +305,8 @@ impl Fs {
     /// Sets how long a key lives, 0 for as long as its tenant's do; whether it had a time of its own.
     fn set_ttl(&self, who: Caller, id: NodeId, subject: Subject, seconds: u64) -> Result<bool> {
         let seconds = Some(seconds).filter(|seconds| *seconds > 0);
-        let had = match subject {
-            Subject::Staged(writing) => {
-                let staged = writing.unless_published(|staged| self.store.set_ttl_of(staged.file(), seconds));
-                staged.unwrap_or_else(|| self.store.set_ttl(writing.node, seconds))
-            }
-            Subject::Unlinked(file) => self.store.set_ttl_of(&file, seconds),
-            Subject::Key => self.store.set_ttl(id, seconds),
-        }?;
+        let had = subject.change_attribute(TTL, |file| self.store.set_ttl_of(file, seconds));
+        let had = had.unwrap_or_else(|| self.store.set_ttl(id, seconds))?;
         let text = seconds.map(|seconds| seconds.to_string());
         self.share_attribute(who, id, TTL, text.as_deref().map(str::as_bytes)).map(|()| had)
     }

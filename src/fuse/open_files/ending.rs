@@ -61,7 +61,7 @@ impl Fs {
         published.unwrap_or_default()
     }
 
-    /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and only its time changes. If that
+    /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and takes only the times. If that
     /// inode was unlinked meanwhile, the name may be another lock's by now, and stays as it is.
     ///
     /// Returns the inode's own value if a killed creator has left that staged, and it is to be published now.
@@ -82,9 +82,15 @@ impl Fs {
             // Its writer has truncated the value that replaced this inode's.
             return Ok(None);
         }
-        let now = SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Now };
+        let times = SetAttr {
+            mode: None,
+            uid: None,
+            gid: None,
+            atime: SetTime::At(new.atime),
+            mtime: SetTime::At(new.mtime),
+        };
         let touched =
-            key.filter(|id| *id == handle.open.node).map_or(Ok(()), |id| self.store.set_attr(id, &now));
+            key.filter(|id| *id == handle.open.node).map_or(Ok(()), |id| self.store.set_attr(id, &times));
         // Dropped here so that it does not count as abandoned.
         writing.staged.lock().discard();
         touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })?;

@@ -36,6 +36,8 @@ impl Fs {
             let ends = !still_open && staged.is_published();
             return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };
         }
+        let is_created_by_path = writing.state(|write| write.inode == InodeUse::Created { by_key: false });
+        staged.is_late = is_created_by_path && (!still_open || writing.state(Write::is_deferred));
         let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
         let (at, published) = (writing.place(), self.store.publish(&mut staged, still_open));
         if published.is_ok() {
@@ -59,8 +61,7 @@ impl Fs {
             self.cache.forget_attributes(writing.node);
         }
         // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
-        let created_here = self.opens.node(writing.node).is_some()
-            && writing.state(|write| write.inode == InodeUse::Created { by_key: false });
+        let created_here = self.opens.node(writing.node).is_some() && is_created_by_path;
         let stale = (replaced.is_some() || !created_here).then_some(at);
         if writing.state(|write| write.is_synced)
             && !self.always_syncs()

@@ -17,7 +17,7 @@ impl Fs {
         self: &Arc<Self>,
         who: Caller,
         id: NodeId,
-        plan: Plan,
+        mut plan: Plan,
         reply: R,
         run: impl Run<R, T>,
         finish: impl Finish<R, T>,
@@ -28,7 +28,8 @@ impl Fs {
             run(fs, reply)
                 .or_else(|e| if fs.has_lost_key(id, &e) && is_kept(fs) { run(fs, reply) } else { Err(e) })
         };
-        self.schedule(Plan { after: self.closing_of(id), ..plan }, reply, run, move |fs, reply, done| {
+        plan.after.extend(self.closing_of(id));
+        self.schedule(plan, reply, run, move |fs, reply, done| {
             finish(fs, reply, done.map_err(|e| fs.overtaken(who, id, e)));
         });
     }

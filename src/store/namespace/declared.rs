@@ -8,6 +8,8 @@
 //! The [tenants file](../capacity.md#declaring-tenants) may be up to 1 MiB long, and may declare up to 10,000
 //! tenants.
 //!
+//! A declared tenant that is deleted and made again with mkdir gets all its declared settings.
+//!
 //! The declared limits of an existing tenant [do not fit](../capacity.md#declared-limits-that-do-not-fit) in
 //! these cases:
 //!
@@ -34,12 +36,12 @@ use crate::format::layout;
 use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Dir, SetTime};
-use crate::store::Store;
 use crate::store::disk::top_mode::top_attr;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::About;
 use crate::store::space::quota::fits_reserves;
 use crate::store::writing::attributes::SetAttr;
+use crate::store::{NodeId, Owner, Store};
 use crate::sync::Mutex;
 
 /// What the file last declared of each tenant.
@@ -209,6 +211,30 @@ impl Store {
         Ok(())
     }
 
+    /// Makes a tenant for a mkdir. What the file declares of it takes precedence over `owner`.
+    pub(super) fn make_tenant_as_declared(&self, name: &[u8], owner: Owner) -> Result<NodeId> {
+        let Owner { mode, uid, gid } = owner;
+        let tenant = Tenant::new(name)?;
+        let Some(declared) = self.declared.lock().get(&tenant).copied() else {
+            return self.make_tenant(name, mode, uid, gid);
+        };
+        let mut misfits = self.misfits.lock();
+        // A reload may have held that lock.
+        let declared = self.declared.lock().get(&tenant).copied().unwrap_or(declared);
+        let wanted = TenantSettings { uid, gid, mode, ..TenantSettings::default() }.with(&declared);
+        let node = self.make_tenant(name, wanted.mode, wanted.uid, wanted.gid)?;
+        let set = self.set_keeps_directories(node, wanted.keeps_directories);
+        if let Err(e) = set.and_then(|()| self.set_first_limits(&tenant, wanted.limits)) {
+            return self.remove_tenant(name).and(Err(e));
+        }
+        if self.tenant_limits(&tenant)? != wanted.limits {
+            self.report_misfit(&tenant, wanted.limits, "its declaration in");
+            self.mark_as_waiting(&tenant, Some(&declared));
+            misfits.push_back((tenant, declared));
+        }
+        Ok(node)
+    }
+
     /// Remembers what the file declares, and goes on with the misfits of the last daemon. It applies nothing else.
     pub(crate) fn note_declared(&self, file: &TenantsFile) {
         let mut misfits = self.report_misfits(file);
@@ -229,15 +255,20 @@ impl Store {
                 continue;
             }
             misfits.push_back((tenant.clone(), *settings));
-            if let Err(e) = self.check_tenant_limits(tenant, wanted) {
-                let why = format!(
-                    "tenant {tenant} keeps its stored limits, since line {limits_line} of the tenants file does not fit: {e}"
-                );
-                log::warn!("{why}");
-                self.errors.note_error_about(About::Misfit(tenant.clone()), why);
-            }
+            self.report_misfit(tenant, wanted, &format!("line {limits_line} of"));
         }
         misfits
+    }
+
+    /// Reports limits that do not fit. `place` says where the tenants file has them.
+    fn report_misfit(&self, tenant: &Tenant, wanted: TenantLimits, place: &str) {
+        if let Err(e) = self.check_tenant_limits(tenant, wanted) {
+            let why = format!(
+                "tenant {tenant} keeps its stored limits, since {place} the tenants file does not fit: {e}"
+            );
+            log::warn!("{why}");
+            self.errors.note_error_about(About::Misfit(tenant.clone()), why);
+        }
     }
 
     /// The limits that a tenant would have if the file were applied now, or `None` if the file does not declare it.

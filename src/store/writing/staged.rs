@@ -77,6 +77,8 @@ pub struct Staged {
     pub(super) room: Option<HeldRoom>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
+    /// The value's creation has changed its directory's times, and no call waits for its publication.
+    pub(crate) is_late: bool,
     pub(super) named_by: NamedBy,
     /// The value was published while its writer had it open, so [`Store::end_writing`] has an edit to end.
     pub(super) is_edited: bool,
@@ -392,6 +394,7 @@ impl Store {
             edits: self.writes.edits_of(node),
             room: None,
             closed_bytes: None,
+            is_late: false,
             named_by: NamedBy::Create,
             is_edited: false,
         };
