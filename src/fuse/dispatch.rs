@@ -33,7 +33,7 @@
 //! - Without passthrough, reads of a file that is being written bypass the page cache. The kernel releases a
 //!   changed page before the daemon has received the change. A cached read at that moment would put the old
 //!   bytes back into the page cache.
-//! - OPENDIR answers ENOSYS, which lets the kernel cache directory listings. The daemon never reuses a
+//! - OPENDIR answers ENOSYS, which lets the kernel cache directory listings. An entry keeps its
 //!   readdir offset (cookie), so an interrupted listing continues at the right place.
 //! - In two cases the daemon reads from /proc which system call its caller is in, because the FUSE request
 //!   does not say. An unlink of a hidden, unpublished file reaches the daemon only as a LOOKUP. An OPEN for

@@ -51,7 +51,7 @@ impl KernelCache {
     /// What is open stays as it is. A listing that the kernel has kept goes with the times of its directory.
     fn forget_names(&self) -> bool {
         let is_closed = |dir| self.is_being_removed(dir);
-        let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, ())| *dir).collect();
+        let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, _)| *dir).collect();
         listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.listing_changed(dir));
         let covers_mount = match self.inodes.top() {
             ROOT => self.store.scope_state(&Scope::Global).is_some(),

@@ -50,6 +50,7 @@ pub(super) mod declared_tenants;
 pub(super) mod inherited;
 pub(super) mod invalidate;
 mod lanes;
+mod listings;
 mod removed;
 pub(super) mod store_events;
 
@@ -100,7 +101,7 @@ pub(super) struct KernelCache {
     /// Entries that the kernel is about to forget: until then it may take them for what they were.
     stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
-    listed: Mutex<SplitMap<NodeId, ()>>,
+    listed: Mutex<SplitMap<NodeId, Option<listings::Filler>>>,
     /// Those that were listed while a key was being created there. It gets its name at its last close, which close(2) does not wait for.
     listed_early: Mutex<HashSet<NodeId>>,
     /// The kernel may still have an earlier daemon's listing of any directory.
@@ -118,7 +119,7 @@ fn is_closed(home: &TenantEpoch) -> bool {
 impl KernelCache {
     pub(super) fn new(store: &Arc<Store>, inodes: &Arc<Inodes>) -> Self {
         let mut listed = SplitMap::default();
-        listed.insert(inodes.top(), ());
+        listed.insert(inodes.top(), None);
         KernelCache {
             store: Arc::clone(store),
             inodes: Arc::clone(inodes),
@@ -297,37 +298,6 @@ impl KernelCache {
         // Not at the start of a page, which the kernel would then take for valid.
         const OFFSET: u64 = (64 << 20) + 1;
         self.notify("set the size of a file in .fencefs", |kernel| kernel.store(ino, OFFSET, &[0]));
-    }
-
-    /// The kernel is about to keep a directory's listing.
-    pub(super) fn note_listed(&self, dir: NodeId) {
-        self.listed.lock().insert(dir, ());
-    }
-
-    /// A directory's listing changed without a request on it: the kernel's copy is dropped.
-    pub(super) fn listing_changed(&self, dir: NodeId) {
-        if self.listed.lock().remove(&dir).is_some() || self.has_inherited_listings.load(Ordering::Acquire) {
-            self.forget_attributes(dir);
-        }
-    }
-
-    /// A directory is listed while a key is being created in it, so the kernel must not keep the listing. Not for the event loop: this
-    /// waits for readers of the cached listing, which may wait for the loop.
-    pub(super) fn note_listed_early(&self, dir: NodeId) {
-        if self.listed_early.lock().insert(dir) {
-            self.forget_attributes(dir);
-        }
-        self.notify("invalidate a listing", |kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0));
-    }
-
-    /// Whether the kernel must ask for a directory's attributes each time: they tell it whether its listing is still right.
-    pub(super) fn is_listed_early(&self, dir: NodeId, is_creating: impl FnOnce() -> bool) -> bool {
-        let mut listed = self.listed_early.lock();
-        let is_early = listed.contains(&dir) && is_creating();
-        if !is_early {
-            listed.remove(&dir);
-        }
-        is_early
     }
 
     /// A writer has opened an inode to replace its value, without passthrough. Its length in the kernel is now the replacement's, so

@@ -5,6 +5,12 @@
 //!
 //! A new file is listed before it is published, for who finds it by its name. So while there are any, each process has a listing of its
 //! own, and the kernel keeps none.
+//!
+//! # Listings (docs/reference/files.md)
+//!
+//! A key that is deleted and stored again during a listing is shown at most once. It can be shown twice if more
+//! than 16,384 entries of listed directories were deleted or overwritten in between, or if a new daemon has taken
+//! over. So can a name that is renamed and then created again.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -17,7 +23,7 @@ use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirect
 use super::by_key::listed_name;
 use crate::error::Result;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
+use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::fuse::reply::{TimedAttr, errno, kind_of, negative};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::state::Event;
@@ -35,14 +41,41 @@ pub(crate) enum Listing {
 }
 
 impl Listing {
+    fn send(self, listed: Result<()>) {
+        match (listed, self) {
+            (Ok(()), Listing::Plain(reply)) => reply.ok(),
+            (Ok(()), Listing::Plus(reply)) => reply.ok(),
+            (Err(e), Listing::Plain(reply)) => reply.error(errno(&e)),
+            (Err(e), Listing::Plus(reply)) => reply.error(errno(&e)),
+        }
+    }
+}
+
+/// A reply that is being filled. An empty one ends the listing.
+struct Page {
+    reply: Listing,
+    /// The cookie after which it begins.
+    at: u64,
+    /// The cookie of each entry, and the length of its name.
+    entries: Vec<(u64, usize)>,
+    /// The daemon whose mark the kernel gets on the cookies.
+    marker: Incarnation,
+}
+
+impl Page {
     /// Adds an entry; whether the reply was full.
     fn add(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
-        match self {
-            Listing::Plain(reply) => reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(name)),
+        let offset = if cookie < FIRST_COOKIE { cookie } else { self.marker.mark(cookie) };
+        let is_full = match &mut self.reply {
+            Listing::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
             Listing::Plus(reply) => {
-                reply.add(attr.ino, cookie, OsStr::from_bytes(name), &ttl, attr, Generation(0))
+                reply.add(attr.ino, offset, OsStr::from_bytes(name), &ttl, attr, Generation(0))
             }
+        };
+        if !is_full {
+            self.entries.push((cookie, name.len()));
         }
+        is_full
     }
 }
 
@@ -55,35 +88,53 @@ struct EarlyEntry {
 
 impl Fs {
     /// READDIR and READDIRPLUS, once the last closes that may be on their way in the directory have ended.
-    pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, mut reply: Listing) {
+    pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
         let dir = self.inodes.node(ino).ok();
         self.once_closed(dir.map(|dir| self.closing_at(dir, None)).unwrap_or_default(), move |fs| {
-            // A lookup may wait for the disk, and the listing of a new file for the kernel.
+            // A lookup may wait for the disk, and a start or the listing of a new file for the kernel.
             // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
             let is_slow = matches!(reply, Listing::Plus(_))
+                || offset == 0
                 || fs.store.has_expiry()
                 || matches!(fs.inode(ino), Inode::Virtual(v) if v.is_by_key())
                 || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
             let lister = Arc::clone(fs);
-            let list = move || match (lister.list(who, ino, offset, &mut reply), reply) {
-                (Ok(()), Listing::Plain(reply)) => reply.ok(),
-                (Ok(()), Listing::Plus(reply)) => reply.ok(),
-                (Err(e), Listing::Plain(reply)) => reply.error(errno(&e)),
-                (Err(e), Listing::Plus(reply)) => reply.error(errno(&e)),
-            };
+            let list = move || lister.answer_listing(who, ino, offset, reply);
             if is_slow { fs.workers.run(list) } else { list() }
         });
     }
 
+    /// Fills and sends a reply. The last one completes the kernel's cache (`kernel_cache/listings.rs`).
+    fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
+        let mut page = Page { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
+        let listed = self.list(who, ino, offset, &mut page);
+        let Inode::Node(dir) = self.inode(ino) else { return page.reply.send(listed) };
+        self.cache.continue_listing(dir, page.at, &page.entries);
+        if !page.entries.is_empty() || self.cache.end_listing(dir, who.tid, page.at) {
+            return page.reply.send(listed);
+        }
+        Arc::clone(&self).workers.run(move || {
+            self.cache.spoil_listing(ino);
+            page.reply.send(listed);
+        });
+    }
+
     /// Adds a directory's entries behind `offset` until the reply is full.
-    fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut Listing) -> Result<()> {
+    fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut Page) -> Result<()> {
         let (dir, above, early) = match self.inode(ino) {
             Inode::Node(id) => {
+                if offset == 0 {
+                    self.cache.begin_listing(id, who.tid);
+                }
                 let above = self.store.parent(id).ok().filter(|_| id != self.inodes.top());
                 (id, self.inodes.number(above.unwrap_or(self.inodes.top())), self.note_listing(who, id))
             }
             Inode::Virtual(v) if v.is_by_key() => {
-                (self.pathless_keys(v)?, self.virtual_ino(v.above()), Vec::new())
+                let keys = self.pathless_keys(v)?;
+                self.store.note_listed(keys);
+                // No change of these keys is noted, so the kernel must keep no listing of them.
+                self.cache.spoil_listing(ino);
+                (keys, self.virtual_ino(v.above()), Vec::new())
             }
             Inode::Virtual(v) => {
                 let mut rows = self.rows(v).into_iter().zip(1..).skip(offset as usize);
@@ -98,6 +149,8 @@ impl Fs {
         } else {
             cookies.unmark(offset).ok_or_else(of_an_earlier_daemon)?
         };
+        reply.at = at;
+        reply.marker = cookies;
         for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
             let bare = FileAttr { ino, kind: FileType::Directory, ..negative() };
             if at < cookie && reply.add(cookie, name, &bare, NO_CACHE) {
@@ -111,8 +164,8 @@ impl Fs {
                 return false;
             };
             let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative() };
-            let seen = match reply {
-                Listing::Plain(_) => return reply.add(cookies.mark(cookie), &shown, &bare, NO_CACHE),
+            let seen = match reply.reply {
+                Listing::Plain(_) => return reply.add(cookie, &shown, &bare, NO_CACHE),
                 // Values are misses only for now, and the kernel caches the listing.
                 Listing::Plus(_) if self.store.is_disk_failed() => self.unreadable(node, bare),
                 Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable(node, bare)),
@@ -121,7 +174,7 @@ impl Fs {
             let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {
                 return false;
             };
-            let is_full = reply.add(cookies.mark(cookie), &shown, &attr, if by_key { NO_CACHE } else { ttl });
+            let is_full = reply.add(cookie, &shown, &attr, if by_key { NO_CACHE } else { ttl });
             if is_full {
                 // The kernel did not get it, and has no reference to give back.
                 self.inodes.release(self.inodes.node_or_nowhere(attr.ino), 1);

@@ -29,6 +29,7 @@ mod shadows;
 pub(super) mod subtree;
 pub mod tenant_entry;
 mod tenant_numbers;
+mod vacancies;
 pub mod victims;
 
 use std::hash::BuildHasher;
@@ -105,6 +106,7 @@ pub struct Index {
     /// The hashes of the names that look-ups in batches have missed lately. Like the kernel's negative entries, they keep a repeated
     /// miss from counting again.
     pub(super) missed: LruCache<u64, ()>,
+    vacancies: vacancies::Vacancies,
     /// By tenant number, how many linked keys take space.
     keys_with_bytes: HashMap<u32, u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
@@ -156,6 +158,7 @@ impl Index {
             open_bytes: Default::default(),
             loans: Default::default(),
             missed: LruCache::unbounded(),
+            vacancies: LruCache::unbounded(),
             keys_with_bytes: HashMap::new(),
             held: HashMap::new(),
             newest: None,
@@ -204,8 +207,9 @@ impl Index {
             return Ok(node.cookie);
         }
         let parent = self.parent_of(node);
+        let vacancy = self.vacancy_for(id.slot());
         let dir = self.dir_mut(parent)?;
-        let cookie = dir.next_cookie;
+        let cookie = vacancy.unwrap_or(dir.next_cookie);
         dir.next_cookie += 1;
         self.get_mut(id)?.cookie = cookie;
         Ok(cookie)
@@ -224,7 +228,7 @@ impl Index {
         let replaced = if is_dir { self.entry(parent.slot(), name) } else { self.child(parent, name) };
         let is_here = |old: &&Node| self.parent_of(old) == parent;
         let place = replaced.map(|old| self.at(old.slot())).filter(is_here).map(|old| old.cookie);
-        let place = place.or(Some(self.at(slot).cookie).filter(|expected| *expected != 0));
+        let place = place.or_else(|| self.vacancy_for(slot));
         if let Some(old) = replaced {
             self.leave_shadow(old)?;
             self.unlink_for_later(old, now)?;
@@ -271,6 +275,7 @@ impl Index {
             self.deadlines.forget(id);
         }
         self.recounts.forget(id);
+        self.note_vacancy(slot);
         self.detach(id, now)?;
         self.nodes[slot as usize].state = NodeState::Orphan;
         self.drop_if_unused(slot);

@@ -133,6 +133,8 @@ pub struct Directory {
     /// progress, so renames cannot make it endless.
     pub children: Children,
     pub(super) next_cookie: u64,
+    /// Whether a client has listed the directory. Such a listing may go on at any later time.
+    pub(super) was_listed: bool,
     /// Directories among the children.
     pub subdirs: u32,
     /// The directory's mode, owner and times.
@@ -175,6 +177,7 @@ impl Directory {
         Directory {
             children: Children::default(),
             next_cookie: FIRST_COOKIE,
+            was_listed: false,
             subdirs: 0,
             arrivals: 0,
             attr,

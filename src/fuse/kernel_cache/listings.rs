@@ -1,0 +1,118 @@
+//! Keeps the kernel's cached listings true.
+//!
+//! All listings of a directory fill one cache, which is complete when one of them reaches the end. The kernel
+//! compares only a complete cache with the directory's time, and only at the start of a listing
+//! (`fuse_readdir_cached`). So a listing that begins beside an incomplete cache may go on in it later, however old
+//! its entries are. The daemon therefore spoils the cache at the first start after a change, and at the end of every
+//! other listing than the one that made this start.
+//!
+//! A listing whose last entry has been deleted does not find its position in a newer cache. The kernel then asks the
+//! daemon, unless the cache ends exactly with a page: in that case it takes the listing for finished. So the daemon
+//! spoils such a cache too.
+
+use std::sync::atomic::Ordering;
+
+use fuser::INodeNo;
+use rustix::param::page_size;
+
+use super::KernelCache;
+use crate::store::NodeId;
+
+/// The size of a `fuse_dirent` without its name.
+const ENTRY_HEAD_BYTES: usize = 24;
+
+/// The listing that fills the kernel's cache: the first one since the directory's last change.
+#[derive(Clone, Copy)]
+pub(super) struct Filler {
+    tid: u32,
+    /// The cookie of the last entry that it was sent.
+    cookie: u64,
+    /// How much of the cache's last page its entries take.
+    page_bytes: usize,
+}
+
+impl Filler {
+    /// Counts an entry as `fuse_add_dirent_to_cache` does. One that the caller had no room for is sent again.
+    fn count(&mut self, cookie: u64, name_bytes: usize) {
+        if cookie > self.cookie {
+            let bytes = (ENTRY_HEAD_BYTES + name_bytes).next_multiple_of(8);
+            let fits = self.page_bytes + bytes <= page_size();
+            self.page_bytes = if fits { self.page_bytes + bytes } else { bytes };
+            self.cookie = cookie;
+        }
+    }
+}
+
+impl KernelCache {
+    /// The kernel is about to keep a directory's listing.
+    pub(in crate::fuse) fn note_listed(&self, dir: NodeId) {
+        let mut listed = self.listed.lock();
+        if listed.get(&dir).is_none() {
+            listed.insert(dir, None);
+        }
+    }
+
+    /// A thread begins to list a directory. Not for the event loop.
+    pub(in crate::fuse) fn begin_listing(&self, dir: NodeId, tid: u32) {
+        let is_inherited = dir == self.inodes.top() || self.inodes.inherited().number(dir).is_some();
+        let may_be_cached = self.store.note_listed(dir) || is_inherited;
+        if self.listed.lock().get(&dir).is_some_and(Option::is_some) {
+            return;
+        }
+        // A change from here on deletes this note, and the listing then does not count as the first.
+        self.note_listed(dir);
+        if may_be_cached {
+            self.spoil_listing(self.inodes.number(dir));
+        }
+        if let Some(first) = self.listed.lock().get_mut(&dir) {
+            first.get_or_insert(Filler { tid, cookie: 0, page_bytes: 0 });
+        }
+    }
+
+    /// A listing is sent the `entries` after the cookie `at`, each given by its cookie and the length of its name.
+    pub(in crate::fuse) fn continue_listing(&self, dir: NodeId, at: u64, entries: &[(u64, usize)]) {
+        if let Some(Some(filler)) = self.listed.lock().get_mut(&dir)
+            && at <= filler.cookie
+        {
+            entries.iter().for_each(|(cookie, name_bytes)| filler.count(*cookie, *name_bytes));
+        }
+    }
+
+    /// A thread's listing ends at the cookie `at`. Returns whether the kernel may keep its cache.
+    pub(in crate::fuse) fn end_listing(&self, dir: NodeId, tid: u32, at: u64) -> bool {
+        let filler = self.listed.lock().get_mut(&dir).and_then(Option::take);
+        filler.is_some_and(|it| it.tid == tid && it.cookie == at && it.page_bytes != page_size())
+    }
+
+    /// Drops the first page of a cached listing, so that its next reader discards all of it. Not for the event
+    /// loop: this waits for that page's readers, which may wait for the loop.
+    pub(in crate::fuse) fn spoil_listing(&self, dir: INodeNo) {
+        self.notify("invalidate a listing", |kernel| kernel.inval_inode(dir, 0, 1));
+    }
+
+    /// A directory's listing changed without a request on it: the kernel's copy is dropped.
+    pub(in crate::fuse) fn listing_changed(&self, dir: NodeId) {
+        if self.listed.lock().remove(&dir).is_some() || self.has_inherited_listings.load(Ordering::Acquire) {
+            self.forget_attributes(dir);
+        }
+    }
+
+    /// A directory is listed while a key is being created in it, so the kernel must not keep the listing. Not for the event loop: this
+    /// waits for readers of the cached listing, which may wait for the loop.
+    pub(in crate::fuse) fn note_listed_early(&self, dir: NodeId) {
+        if self.listed_early.lock().insert(dir) {
+            self.forget_attributes(dir);
+        }
+        self.notify("invalidate a listing", |kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0));
+    }
+
+    /// Whether the kernel must ask for a directory's attributes each time: they tell it whether its listing is still right.
+    pub(in crate::fuse) fn is_listed_early(&self, dir: NodeId, is_creating: impl FnOnce() -> bool) -> bool {
+        let mut listed = self.listed_early.lock();
+        let is_early = listed.contains(&dir) && is_creating();
+        if !is_early {
+            listed.remove(&dir);
+        }
+        is_early
+    }
+}
