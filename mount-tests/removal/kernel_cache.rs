@@ -17,7 +17,13 @@ fn writers_do_not_outrun_the_invalidation_of_evicted_keys() {
         |m| {
             let invalidating = Barrier::at(m, "invalidate.entry");
             let mut writer = m.peer();
-            writer.begin("for n in range(400): write(f'{M}/{n}', b'x')");
+            writer.begin(
+                "def put(thread):
+    for n in range(100): write(f'{M}/{thread}-{n}', b'x')
+threads = [threading.Thread(target=put, args=[thread]) for thread in range(4)]
+for thread in threads: thread.start()
+for thread in threads: thread.join()",
+            );
             assert!(wait_until(PATIENCE, || m.status_number("evicted_keys") >= 100));
             wait_until_stuck(m, &writer);
             let queued = m.status_number("evicted_keys");
@@ -41,6 +47,31 @@ fn a_removal_waits_for_the_slow_invalidation_of_an_open_key() {
             assert!(!m.key("k").exists());
         },
     );
+}
+
+/// With `--no-allow-other`, the creation of a bare name waits with its directory's lock.
+#[test]
+fn a_removal_does_not_wait_for_a_put_that_waits_for_it() {
+    if !can_hand_over() {
+        return;
+    }
+    // The fail point lets the removal wait for its entries for ever.
+    let builder = Builder::new().barriers().env("FAILPOINTS", "removal.patient=return");
+    let m = builder.arg("--no-allow-other").arg("--fence-wait=30s").mount();
+    let mut writer = m.peer();
+    writer.run("os.chdir(M); os.mkdir('d'); write('d/k', b'old'); at_rest(); held = open('d/k')");
+    let closed = Barrier::at(&m, "removal.closed");
+    std::thread::scope(|threads| {
+        let removal = threads.spawn(|| m.control("remove-all tenant=default wait=60s").0);
+        let held = closed.hold_first();
+        writer.begin("write('new', b'v')");
+        wait_until_stuck(&m, &writer);
+        drop(held);
+        assert_eq!(removal.join().unwrap(), Ok(()));
+    });
+    assert!(!m.key("d/k").exists());
+    let put = writer.finish();
+    assert!(put.get("ok").is_some(), "{put}");
 }
 
 /// A working directory pins the old entry, and each invalidation is slow.

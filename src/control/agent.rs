@@ -124,6 +124,10 @@ impl Work {
         covered.map(|(generation, _)| *generation).collect()
     }
 
+    fn is_running(&self, scope: &Scope, generation: Generation) -> bool {
+        self.running.iter().any(|(of, g)| of.includes(scope) && *g >= generation)
+    }
+
     fn recount(&mut self, open: BTreeMap<Generation, Scope>) {
         let before = std::mem::replace(&mut self.open, open);
         let settled: Vec<_> = before.into_keys().filter(|g| !self.open.contains_key(g)).collect();
@@ -266,7 +270,7 @@ impl Agent {
 
     /// Whether an attempt is under way that a request is part of.
     pub(super) fn is_running(&self, scope: &Scope, generation: Generation) -> bool {
-        self.work.lock().running.iter().any(|(of, g)| of.includes(scope) && *g >= generation)
+        self.work.lock().is_running(scope, generation)
     }
 
     /// The closed scope whose removal a request is part of.
@@ -285,8 +289,11 @@ impl Agent {
 
     fn is_held(&self, work: &Work, scope: &Scope, generation: Generation) -> bool {
         let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.scope_state(s));
+        let is_opened = work.opened.covers(scope, generation);
         // What was opened since may be closed again, for a later request.
-        closed.into_iter().any(|s| s.generation <= generation || !work.opened.covers(scope, generation))
+        let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
+        // The opening goes on after the fences are open.
+        is_closed || !is_opened && work.is_running(scope, generation)
     }
 
     /// An acknowledged removal lets go of its scope.

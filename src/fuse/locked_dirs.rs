@@ -13,6 +13,8 @@
 //! - The name that the call changes is directly in the caller's working directory, at the top of a
 //!   `mount --tenant`, or at the top of a bind mount.
 //!
+//! An overwrite whose open the removal has overtaken holds that lock too.
+//!
 //! Lookups in that directory then wait too. If the waiting call times out, further changes in that directory
 //! do not wait for the removal, but fail with EBUSY at once. This lasts for another period of `--fence-wait`,
 //! so that the calls that queued behind the lock do not each wait in turn.

@@ -48,6 +48,11 @@ impl Store {
         self.removing().on_accepted(forget_names)
     }
 
+    /// Sets the callback that [`Store::open_scope`] runs last, when changes can pass again.
+    pub(crate) fn on_opened(&self, callback: Arc<dyn Fn() + Send + Sync>) {
+        self.removing().scopes().on_opened = Some(callback);
+    }
+
     /// Makes one attempt to carry out a removal. The call may be repeated, even after a restart. The removal's tenants
     /// stay closed to clients until [`Store::open_scope`].
     ///

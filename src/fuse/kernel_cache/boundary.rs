@@ -5,9 +5,10 @@
 //! The wait for the kernel's cache before a removal is [accepted](../removals.md#guarantees) grows with the
 //! number of keys, except for a global removal on Linux 6.16 or later.
 //!
-//! A removal waits a second for the kernel to drop the names of open files. It waits only 50 ms while a
-//! [waiting call holds a directory's lock](#calls-that-wait-for-a-removal). If that is too short, stat(2)
-//! finds those names until they are dropped.
+//! A removal waits a second for the kernel to drop the names that are in use, such as those of open files. It
+//! goes on after 50 ms if a [waiting call may hold their directory's lock](#calls-that-wait-for-a-removal).
+//! stat(2) and readlink(2) may then still find those names, but no open succeeds. The host waits for them
+//! again after it has let the waiting calls through, and only then reports the removal as complete.
 //!
 //! Before Linux 6.18, getcwd(3) in a tenant's directory can fail after a removal, until some process looks up
 //! the directory's path again.
@@ -36,10 +37,13 @@ use crate::os::notify;
 use crate::scope::Scope;
 use crate::store::{NodeId, ROOT};
 
-/// Has the store ask this mount whenever it accepts a removal.
+/// Has the store ask this mount whenever it accepts or ends a removal.
 pub(in crate::fuse) fn start(fs: &Arc<Fs>) {
     let store = Arc::clone(&fs.store);
     let fs = Arc::downgrade(fs);
+    let opened = fs.clone();
+    store
+        .on_opened(Arc::new(move || opened.upgrade().iter().for_each(|fs| fs.cache.await_overdue_entries())));
     store.on_accepted(Arc::new(move || fs.upgrade().is_none_or(|fs| fs.cache.forget_names())));
 }
 

@@ -110,6 +110,8 @@ pub(super) struct KernelCache {
     maps_uncached: AtomicBool,
     /// Each request that waits for a fence holds a clone of this.
     fenced_requests: Arc<()>,
+    /// The invalidations that removals could not wait for, each with the directory of a tenant in its scope.
+    overdue: Mutex<Vec<(NodeId, mpsc::Receiver<()>)>>,
 }
 
 fn is_closed(home: &TenantEpoch) -> bool {
@@ -134,6 +136,7 @@ impl KernelCache {
             replaced: Mutex::default(),
             maps_uncached: AtomicBool::new(false),
             fenced_requests: Arc::default(),
+            overdue: Mutex::default(),
         }
     }
 
@@ -425,7 +428,8 @@ mod tests {
             .remove(&Removal { scope: Scope::Global, generation: Generation(1), mode: Mode::Physical })
             .unwrap();
         let (unlock, ran) = fall_behind(&fs.cache, 100);
-        assert!(!fs.cache.forget_entries(&[dir, link]), "the lane is stuck");
+        let forgotten = fs.cache.forget_entries(&[dir, link]);
+        assert_eq!(forgotten.try_recv(), Err(mpsc::TryRecvError::Empty), "the lane is stuck");
         drop(unlock);
         let names = |next| match next {
             Invalidation::Entry { name, .. } => vec![name.to_vec()],

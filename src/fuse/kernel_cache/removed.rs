@@ -2,7 +2,8 @@
 //!
 //! The tenant's own entry stays, since it may be a working directory or the source of a bind mount. Invalidating an entry below it takes
 //! the lock of its directory, which a call that waits for this removal may hold. So unused entries are pruned, which takes no such lock,
-//! and the others lose their attributes first, so that the kernel asks about them.
+//! and the others lose their attributes first, so that the kernel asks about them. If the lock is held, the removal goes on, and waits for
+//! those entries once it has let the waiting calls through.
 
 use std::collections::HashSet;
 use std::os::fd::AsFd;
@@ -23,24 +24,15 @@ use crate::workers::pool::Job;
 
 /// How long one entry may take before its directory counts as locked, if a request waits for a fence.
 const ENTRY_WAIT: Duration = Duration::from_millis(50);
-/// How long a removal waits for all its entries.
-const ENTRIES_WAIT: Duration = Duration::from_secs(1);
 /// How long no node is let go of until a removal takes the rest for held.
 const FORGETS_WAIT: Duration = Duration::from_millis(2);
 
 const PRUNED_AT_ONCE: usize = 4096;
 
-/// Waits until all senders of `forgotten` are gone, and returns whether that was before `deadline`.
-/// Whenever an entry is slow, `gives_up` can end the wait early.
-fn are_forgotten(forgotten: &Receiver<()>, deadline: Instant, gives_up: impl Fn() -> bool) -> bool {
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match forgotten.recv_timeout(left.min(ENTRY_WAIT)) {
-            Err(RecvTimeoutError::Disconnected) => return true,
-            Err(RecvTimeoutError::Timeout) if left <= ENTRY_WAIT || gives_up() => return false,
-            Err(RecvTimeoutError::Timeout) | Ok(()) => {}
-        }
-    }
+/// How long a removal waits for all its entries.
+fn entries_wait() -> Duration {
+    fail::fail_point!("removal.patient", |_| Duration::from_secs(3600));
+    Duration::from_secs(1)
 }
 
 impl KernelCache {
@@ -60,7 +52,9 @@ impl KernelCache {
         let is_pruned = self.prune(&known).inspect_err(|e| log::debug!("{e}")).is_ok();
         let held = if is_pruned { self.still_held(known) } else { known };
         held.iter().for_each(|id| self.forget_attributes(*id));
-        if !self.forget_entries(&held) {
+        let forgotten = self.forget_entries(&held);
+        if !self.are_forgotten(&forgotten) {
+            self.overdue.lock().extend(directories.first().map(|(tenant, _)| (*tenant, forgotten)));
             log::debug!(
                 "a directory of a removed tenant is locked; its cached entries are invalidated later"
             );
@@ -101,35 +95,56 @@ impl KernelCache {
         known
     }
 
-    /// Invalidates the entries of nodes, ahead of those of evicted keys; whether that was done in time. It also ends look-ups that were
-    /// answered before.
+    /// Invalidates the entries of nodes, ahead of those of evicted keys. It also ends look-ups that were answered before.
+    /// The result's senders are gone when all is done.
     ///
-    /// The topmost directories go first, and get all the time. Each takes the entries below it along, and would otherwise hide the
+    /// The topmost directories go first. Each takes the entries below it along, and would otherwise hide the
     /// directory that `keep_directories` makes in its place. The kernel renews the entry of a removed file by itself,
     /// unless the file is open.
-    pub(super) fn forget_entries(&self, nodes: &[NodeId]) -> bool {
-        let Some(lanes) = self.unawaited.lock().clone() else { return true };
+    pub(super) fn forget_entries(&self, nodes: &[NodeId]) -> Receiver<()> {
+        let (sender, forgotten) = mpsc::channel();
+        let Some(lanes) = self.unawaited.lock().clone() else { return forgotten };
         let is_topmost = |id: &&NodeId| {
             self.store.is_directory(**id)
                 && self.store.parent(**id).is_ok_and(|dir| self.store.is_tenant_dir(dir))
         };
-        let (topmost, others): (Vec<_>, Vec<_>) = nodes.iter().partition(is_topmost);
-        let queue = |nodes: Vec<NodeId>| {
-            let (sender, forgotten) = mpsc::channel();
-            for (parent, name) in nodes.into_iter().filter_map(|id| self.store.last_place(id).ok()) {
-                if self.store.child(parent, &name).is_none() {
-                    let sender = sender.clone();
-                    let then = Some(Box::new(move || _ = sender.send(())) as Job);
-                    let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };
-                    lanes.push_front(self.lane_of(&entry), entry);
-                }
+        let (topmost, others): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(is_topmost);
+        for (parent, name) in
+            others.into_iter().chain(topmost).filter_map(|id| self.store.last_place(id).ok())
+        {
+            if self.store.child(parent, &name).is_none() {
+                let sender = sender.clone();
+                let then = Some(Box::new(move || _ = sender.send(())) as Job);
+                let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };
+                lanes.push_front(self.lane_of(&entry), entry);
             }
-            forgotten
-        };
-        let (others, topmost) = (queue(others), queue(topmost));
-        let deadline = Instant::now() + ENTRIES_WAIT;
+        }
+        forgotten
+    }
+
+    /// Waits until all senders of `forgotten` are gone, and returns whether they are. A slow entry ends the wait if
+    /// a request waits for a fence, since that request may hold the entry's lock.
+    fn are_forgotten(&self, forgotten: &Receiver<()>) -> bool {
+        let deadline = Instant::now() + entries_wait();
         let may_be_locked = || Arc::strong_count(&self.fenced_requests) > 1;
-        are_forgotten(&topmost, deadline, || false) && are_forgotten(&others, deadline, may_be_locked)
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match forgotten.recv_timeout(left.min(ENTRY_WAIT)) {
+                Err(RecvTimeoutError::Disconnected) => return true,
+                Err(RecvTimeoutError::Timeout) if left <= ENTRY_WAIT || may_be_locked() => return false,
+                Err(RecvTimeoutError::Timeout) | Ok(()) => {}
+            }
+        }
+    }
+
+    /// Waits for the entries that removals have left behind in tenants which are open again.
+    pub(super) fn await_overdue_entries(&self) {
+        let mut overdue = self.overdue.lock();
+        let opened: Vec<_> = overdue.extract_if(.., |(tenant, _)| !self.is_being_removed(*tenant)).collect();
+        drop(overdue);
+        if !opened.iter().all(|(_, forgotten)| self.are_forgotten(forgotten)) {
+            log::debug!("a removal ends before the kernel has dropped all its entries");
+        }
     }
 
     /// Counts a request as waiting for a fence, until the result is dropped.
