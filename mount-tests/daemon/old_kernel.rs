@@ -4,11 +4,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
-use serde_json::json;
 
 use super::event_loops::loops;
 use super::supervise::{PATIENCE, hand_on, kill};
-use crate::harness::{Builder, Mount, can_mount, is_linux_at_least, wait_until};
+use crate::harness::{Builder, Mount, can_mount, fencefs, is_linux_at_least, wait_until};
 use crate::machine::can_hand_over;
 
 const OLD_KERNEL: &str =
@@ -22,6 +21,63 @@ fn supervised(more_points: &str) -> Option<Mount> {
     can_mount().then(|| old(more_points).arg("--supervise").mount())
 }
 
+/// Whether the real kernel is of a release that may be unable to invalidate a cached miss.
+fn may_keep_misses() -> bool {
+    is_linux_at_least(6, 19) && !is_linux_at_least(7, 2)
+}
+
+/// What the kernel lacks, apart from that regression.
+fn lacking(m: &Mount) -> Vec<String> {
+    let mut names: Vec<String> = serde_json::from_value(m.status()["kernel_lacks"].take()).unwrap();
+    names.retain(|name| name != "miss_invalidation" || !may_keep_misses());
+    names
+}
+
+/// Whether the kernel answers repeated look-ups of a key by itself.
+fn is_cached(m: &Mount, key: &str) -> bool {
+    let lookups = || {
+        let metrics = fs::read_to_string(m.mnt.join(".fencefs/metrics")).unwrap();
+        let line = metrics.lines().find(|line| line.contains("_count{") && line.contains("\"lookup\""));
+        line.unwrap().rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+    };
+    let before = lookups();
+    (0..100).for_each(|_| _ = m.key(key).exists());
+    lookups() - before < 50
+}
+
+#[test]
+fn the_kernel_caches_only_what_it_has_invalidated_at_the_start() {
+    if !can_mount() {
+        return;
+    }
+    let kernels = [
+        ("", [true, true]),
+        ("kernel.keeps_misses=return", [true, false]),
+        ("kernel.keeps_entries=return", [false, false]),
+    ];
+    for (points, cached) in kernels.into_iter().skip(may_keep_misses().into()) {
+        let m = Builder::new().env("FAILPOINTS", points).mount();
+        fs::write(m.key("stored"), "v").unwrap();
+        m.wait_for_rest();
+        assert_eq!(["stored", "missing"].map(|key| is_cached(&m, key)), cached, "{points}");
+        let said = fencefs(["doctor".as_ref(), m.mnt.as_os_str()]).stdout;
+        let is_named = ["no invalidation", "no miss_invalidation"].map(|words| said.contains(words));
+        assert_eq!(is_named, cached.map(|is_cached| !is_cached), "{said}");
+    }
+}
+
+/// This imitates nothing. `scripts/kernels` runs it on a kernel that cannot invalidate a cached miss.
+#[test]
+fn a_key_that_was_missed_is_found_once_it_is_stored() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().mount();
+    assert!(!m.key("k").exists());
+    fs::write(m.key(".fencefs/by-key/k"), "v").unwrap();
+    fs::remove_file(m.key("k")).unwrap();
+}
+
 #[test]
 fn the_mount_says_what_the_kernel_lacks_and_copies_as_with_passthrough_off() {
     if !can_mount() {
@@ -31,14 +87,14 @@ fn the_mount_says_what_the_kernel_lacks_and_copies_as_with_passthrough_off() {
     let said = m.try_mount().stderr;
     m.find_again();
     assert!(said.contains("lacks passthrough (Linux 6.9)"), "{said}");
-    assert_eq!(m.status()["kernel_lacks"], json!(["passthrough", "resend", "epoch", "prune"]));
+    assert_eq!(lacking(&m), ["passthrough", "resend", "epoch", "prune"]);
     assert!(wait_until(PATIENCE, || loops(&m) >= 2));
 
     let (_, said) = old("").arg("--passthrough=on").prepare().try_mount().failed();
     assert!(said.contains("Linux 6.9") && !said.contains("root"), "{said}");
     if is_linux_at_least(6, 18) && std::env::var_os("FAILPOINTS").is_none() {
         let m = Builder::new().mount();
-        assert_eq!(m.status()["kernel_lacks"], json!([]));
+        assert_eq!(lacking(&m), [""; 0]);
         assert!(wait_until(PATIENCE, || m.status()["event_loops"] == loops(&m)));
     }
 }

@@ -123,3 +123,16 @@ fn a_user_has_the_preset_and_declares_tenants_but_not_for_others() {
         assert!(said.contains(words), "{said}");
     }
 }
+
+#[test]
+fn the_kernel_is_tested_in_a_temporary_directory_or_else_not_trusted() {
+    let script = "
+        user mkdir tmp
+        for place in tmp missing; do
+            TMPDIR=$PWD/$place user fencefs mount store mnt 2> said; grep -c 'cannot test the kernel' said || true
+            user cat mnt/.fencefs/status > status; user fencefs umount mnt
+        done
+        grep -c miss_invalidation status; rmdir tmp";
+    let Some(said) = on_machine(script) else { return };
+    assert_eq!(said, "0\n1\n1\n");
+}

@@ -20,6 +20,7 @@ def main(directory: str) -> None:
         for buffers in ([fencefs.aligned_buffer(SIZE) for _ in keys], [bytearray(SIZE) for _ in keys]):
             assert all(cache.get(keys, buffers)) and list(map(bytes, buffers)) == values
         assert cache.delete(keys[:1]) == [True] and cache.get(keys[:2], buffers[:2]) == [False, True]
+        assert all(cache.delete(keys[1:40])) and not any(cache.contains(keys[:40]))
         cache.clear()
         assert not any(cache.contains(keys) + cache.get(keys, buffers))
         print(cache.stats()["drives"][0]["borrowed_bytes"])

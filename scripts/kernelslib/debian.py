@@ -21,8 +21,10 @@ ARM64 = "arm64"
 ARM64_QEMU = HOME / "qemu-arm64"
 ARM64_ROOT = HOME / "root-arm64"
 ARM64_PACKAGES = "base-files bash busybox-static coreutils fuse3 kmod libgcc-s1 mount procps python3 sed util-linux".split()
+# A kernel that cannot invalidate a cached miss. Debian no longer has its modules, so its only disk is the root, on NVMe.
+KEEPS_MISSES = "7.0"
 # The release of Debian that has each kernel.
-SUITES = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie", ARM64: "trixie"}
+SUITES = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie", KEEPS_MISSES: "trixie-backports", ARM64: "trixie"}
 PACKAGES = """apt attr busybox-static crun curl dbus e2fsprogs fuse3 kmod mdadm mount needrestart podman procps python3 systemd-sysv udev
 util-linux-extra xfsprogs""".split()
 # Named after its packages, so that a longer list is fetched anew.
@@ -30,8 +32,8 @@ ROOT = HOME / f"root-{zlib.crc32(' '.join(PACKAGES).encode()):08x}"
 INIT = """#!/busybox sh
 for module in /*.ko; do /busybox insmod "$module"; done
 /busybox mount -t devtmpfs dev /dev
-until [ -e /dev/vda ]; do /busybox sleep 0.1; done
-/busybox mount -t ext4 -o noinit_itable /dev/vda /root
+until [ -e "$disk" ]; do /busybox sleep 0.1; done
+/busybox mount -t ext4 -o noinit_itable "$disk" /root
 exec /busybox switch_root /root "$program"
 """
 
@@ -119,7 +121,7 @@ def unpack_arm64_root(place: Path) -> None:
 
 
 def download_kernel(version: str, scratch: Path) -> Path:
-    """Downloads the current kernel of a release. The machine's own package lists stay as they are."""
+    """Downloads a kernel. The machine's own package lists stay as they are."""
     architecture, flavour = ("arm64", "arm64-16k") if version == ARM64 else ("amd64", "cloud-amd64")
     (scratch / "lists/partial").mkdir(parents=True)
     (scratch / "sources.list").write_text(source(SUITES[version], architecture) + "\n")
@@ -127,7 +129,11 @@ def download_kernel(version: str, scratch: Path) -> Path:
     private = [f"-oDir::{name}={scratch / path}" for name, path in places.items()]
     private += ["-oDir::State::status=/dev/null", "-oAPT::Sandbox::User=root", f"-oAPT::Architecture={architecture}"]
     output("apt-get", *private, "update", "-qq", "--error-on=any")
-    (name,) = re.findall(r"Depends: (linux-image-\S+)", output("apt-cache", *private, "depends", f"linux-image-{flavour}"))
+    if version == KEEPS_MISSES:
+        # The current kernel of the backports is a later one.
+        name = f"linux-binary-7.0.13+deb13-{flavour}"
+    else:
+        (name,) = re.findall(r"Depends: (linux-image-\S+)", output("apt-cache", *private, "depends", f"linux-image-{flavour}"))
     output("apt-get", *private, "download", "-qq", name, cwd=scratch)
     return next(scratch.glob("*.deb"))
 
@@ -136,7 +142,11 @@ def unpack_kernel(version: str, place: Path) -> None:
     scratch, tree = place.parent, place.parent / "tree"
     output("dpkg-deb", "-x", download_kernel(version, scratch), tree)
     place.mkdir()
-    next(tree.glob("boot/vmlinuz-*")).rename(place / "vmlinuz")
+    next(tree.glob("**/vmlinuz*")).rename(place / "vmlinuz")
+    if version == KEEPS_MISSES:
+        (place / "modules").mkdir()
+        (place / "initramfs").write_bytes(initramfs(ROOT, [], scratch / "initramfs"))
+        return
     next(tree.glob("**/lib/modules")).rename(place / "modules")
     (release,) = os.listdir(place / "modules")
     # The guests' kmod runs in their root directory, because the machine may have none.
@@ -153,7 +163,7 @@ def unpack_kernel(version: str, place: Path) -> None:
 
 
 def initramfs(guest_root: Path, modules: list[Path], tree: Path) -> bytes:
-    """An archive that loads the root disk's driver and starts the `program` of the kernel's command line."""
+    """An archive that loads the root disk's driver and starts the `program` on the `disk` of the kernel's command line."""
     for name in ("dev", "root"):
         (tree / name).mkdir(parents=True)
     shutil.copy(guest_root / "bin/busybox", tree)

@@ -99,7 +99,8 @@ class Guest:
         self.version, self.kernel, self.files, self.systemd = version, debian.kernel(version), files, systemd
         self.directory = debian.HOME / f"{'node' if systemd else 'tests'}-{version}"
         self.disks = self.directory / "disks"
-        self.drives = list(range(DRIVES))
+        self.has_modules = version != debian.KEEPS_MISSES
+        self.drives = list(range(DRIVES if self.has_modules else 0))
         self.machine = contextlib.ExitStack()
 
     def __enter__(self) -> "Guest":
@@ -139,7 +140,7 @@ class Guest:
             (tree / name).chmod(0o755 if text.startswith("#!") else 0o644)
         for unit in UNUSED_UNITS:
             (tree / "etc/systemd/system" / unit).symlink_to("/dev/null")
-        sizes = {"root": 16 << 30} | {f"drive{number}": DRIVE_BYTES for number in self.drives}
+        sizes = {"root": 16 << 30} | {f"drive{number}": DRIVE_BYTES for number in range(DRIVES)}
         for name, size in sizes.items():
             with open(self.disks / name, "wb") as disk:
                 disk.truncate(size)
@@ -154,7 +155,7 @@ class Guest:
         self.monitor, their_monitor = socket.socketpair()
         init = "program=/sbin/init systemd.wants=agent.service" if self.systemd else "program=/usr/local/bin/plain-init"
         board = ARM64_BOARD if self.version == debian.ARM64 else PC
-        linux = f"console={board.console} quiet panic=-1 {FASTER} {init}"
+        linux = f"console={board.console} quiet panic=-1 {FASTER} {init} disk=/dev/{'vda' if self.has_modules else 'nvme0n1'}"
         qemu = debian.qemu(self.version) / "usr"
         command: list[str | Path] = [qemu / "bin" / board.program, "-L", qemu / "share/qemu", "-L", qemu / "share/seabios"]
         command += f"-nodefaults -nic none -display none -no-reboot -accel tcg {board.options} -m 1024".split()
@@ -165,7 +166,10 @@ class Guest:
         command += ["-chardev", "file,id=console,path=../console.log,append=on", "-serial", "chardev:console"]
         command += ["-chardev", f"socket,id=agent,fd={their_serial.fileno()}", *board.agent_port.split()]
         command += ["-chardev", f"socket,id=monitor,fd={their_monitor.fileno()}", "-mon", "monitor,mode=control"]
-        command += ["-drive", "file=root,format=raw,if=virtio,cache=unsafe"]
+        if self.has_modules:
+            command += ["-drive", "file=root,format=raw,if=virtio,cache=unsafe"]
+        else:
+            command += ["-drive", "file=root,format=raw,if=none,cache=unsafe,id=root", "-device", "nvme,drive=root,serial=root"]
         for number in range(DRIVES):
             command += ["-drive", f"file=drive{number},format=raw,if=none,cache=unsafe,id=disk{number}"]
         for number in self.drives:

@@ -6,6 +6,7 @@ from pathlib import Path
 from benchlib.engine_clients import build_library
 
 from .borrower import COUNT, SIZE, USER
+from .debian import KEEPS_MISSES
 from .guest import Guest, expect
 from .programs import EXAMPLE, WRITER
 
@@ -23,6 +24,7 @@ def run(guest: Guest) -> str:
     guest.run(f"mkdir /mnt/lent /mnt/pod; fencefs mount --supervise /srv/lent /mnt/lent $(sed -n s/^OPTIONS=//p {EXAMPLE})")
     guest.run(f"chown {USER} /mnt/lent/default; mount --bind /mnt/lent/default /mnt/pod")
     status = json.loads(guest.run("cat /mnt/lent/.fencefs/status"))
+    expect("the fallback for misses", "miss_invalidation" in status["kernel_lacks"], guest.version == KEEPS_MISSES)
     # Idmapped mounts came with Linux 5.12.
     expect(f"lending ({status['lending_off_reason']})", status["lending"], guest.version != "5.10")
     for before in ("true", "pid=$(cat /srv/lent/lock); kill -KILL $pid; timeout 60 tail -s 0.1 --pid=$pid -f /dev/null"):

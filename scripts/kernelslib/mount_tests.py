@@ -9,6 +9,7 @@ from .programs import TESTS
 # Parts of test names. A test takes 15 s or more of the host's processor, so these are few. Tests that poll for seconds or move
 # many megabytes take minutes each.
 KERNEL_TESTS = [
+    "daemon::old_kernel::a_key_that_was_missed_is_found_once_it_is_stored",
     "daemon::old_kernel::no_call_fails_in_a_hand_over",
     "daemon::supervise::nothing_that_the_kernel_remembered_is_believed",
     "daemon::takeover::a_removed_directory_is_not_listed_after_a_crash",

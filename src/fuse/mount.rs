@@ -17,7 +17,7 @@ use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
 use super::kernel_cache::declared_tenants::TenantDeclarer;
 use super::kernel_cache::invalidate::Invalidator;
-use super::kernel_cache::{boundary, store_events};
+use super::kernel_cache::{boundary, probe, store_events};
 use super::open_files::table;
 use super::takeover::release::{Gate, ReleasePlan};
 use super::takeover::take::{Takeover, close_backings};
@@ -259,6 +259,7 @@ impl Mount {
         wants_idmap: bool,
         wanted_loops: Option<usize>,
     ) -> Result<Mount> {
+        probe::note_ineffective_invalidations();
         let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {

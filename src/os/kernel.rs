@@ -13,10 +13,9 @@
 //! daemon.
 //! It also covers writing and reading values with the wheel.
 
-use std::collections::BTreeSet;
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 
 use crate::error::{Error, Kind, Result};
@@ -28,10 +27,21 @@ pub(crate) enum Feature {
     Resend,
     Epoch,
     Prune,
+    /// An invalidation drops a cached miss.
+    MissInvalidation,
+    /// An invalidation drops a cached name, or cached attributes.
+    Invalidation,
 }
 
 impl Feature {
-    pub(crate) const ALL: [Feature; 4] = [Self::Passthrough, Self::Resend, Self::Epoch, Self::Prune];
+    pub(crate) const ALL: [Feature; 6] = [
+        Self::Passthrough,
+        Self::Resend,
+        Self::Epoch,
+        Self::Prune,
+        Self::MissInvalidation,
+        Self::Invalidation,
+    ];
 
     /// Its name in the status.
     pub(crate) fn name(self) -> &'static str {
@@ -40,6 +50,8 @@ impl Feature {
             Self::Resend => "resend",
             Self::Epoch => "epoch",
             Self::Prune => "prune",
+            Self::MissInvalidation => "miss_invalidation",
+            Self::Invalidation => "invalidation",
         }
     }
 
@@ -50,27 +62,33 @@ impl Feature {
             Self::Resend => ("6.9", "a hand-over fails calls that wait for a removal"),
             Self::Epoch => ("6.16", "removals and hand-overs take longer with many keys"),
             Self::Prune => ("6.18", "a removal can detach working directories"),
+            Self::MissInvalidation => {
+                ("before 6.19 or from 7.1.4", "misses are not cached, so each costs a request")
+            }
+            Self::Invalidation => {
+                ("2.6.31", "no names or attributes are cached, so each part of a path costs requests")
+            }
         };
         format!("{} (Linux {release}): {cost}", self.name())
     }
 }
 
 /// What the mount has found missing. Distributions backport features, so the release number does not tell.
-static MISSING: Mutex<BTreeSet<Feature>> = Mutex::new(BTreeSet::new());
+static MISSING: [AtomicBool; Feature::ALL.len()] = [const { AtomicBool::new(false) }; _];
 
 /// Records that the kernel lacks a feature.
 pub(crate) fn note_missing(feature: Feature) {
-    MISSING.lock().insert(feature);
+    MISSING[feature as usize].store(true, Ordering::Relaxed);
 }
 
 /// Whether the kernel was found to lack a feature.
 pub(crate) fn lacks(feature: Feature) -> bool {
-    MISSING.lock().contains(&feature)
+    MISSING[feature as usize].load(Ordering::Relaxed)
 }
 
 /// The features that the kernel was found to lack.
 pub(crate) fn missing() -> Vec<Feature> {
-    MISSING.lock().iter().copied().collect()
+    Feature::ALL.into_iter().filter(|feature| lacks(*feature)).collect()
 }
 
 /// Refuses a kernel without openat2(2), through which the store opens every file.

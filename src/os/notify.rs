@@ -6,6 +6,7 @@ use std::os::fd::BorrowedFd;
 
 use rustix::io::Errno;
 
+use super::kernel::{self, Feature};
 use crate::error::{Error, Result};
 
 const INVAL_INODE: i32 = 2;
@@ -39,7 +40,9 @@ pub(crate) fn resend(device: BorrowedFd<'_>) -> Result<()> {
 /// Makes the kernel look every cached entry up again before it uses it (Linux 6.16).
 pub(crate) fn raise_epoch(device: BorrowedFd<'_>) -> Result<()> {
     step!("kernel.epoch");
-    send(device, INC_EPOCH, &[]).map_err(|e| Error::os("cannot invalidate all cached entries", e))
+    // The kernel may also have accepted it without an effect.
+    let sent = if kernel::lacks(Feature::Epoch) { Err(Errno::INVAL) } else { send(device, INC_EPOCH, &[]) };
+    sent.map_err(|e| Error::os("cannot invalidate all cached entries", e))
 }
 
 /// Drops the entries of those `inodes` that no process uses (Linux 6.18).

@@ -21,9 +21,14 @@ const UPGRADE: &str =
 
 pub(super) fn kernel(live: &Live) -> Finding {
     let lacking: String = live.status.lacking().map(|it| format!("; no {}", it.describe())).collect();
-    let slow = "the kernel has passthrough, but the daemon copies all data";
+    let slow = format!("the kernel has passthrough, but the daemon copies all data{lacking}");
+    let is_defect = |feature| matches!(feature, Feature::MissInvalidation | Feature::Invalidation);
     if live.status.passthrough == Some(true) {
-        ok(format!("passthrough is in use{lacking}"))
+        let message = format!("passthrough is in use{lacking}");
+        match live.status.lacking().any(is_defect) {
+            true => warning(message, "results are right, but slower; update the kernel"),
+            false => ok(message),
+        }
     } else if live.status.lacking().any(|feature| feature == Feature::Passthrough) {
         warning(
             format!("the kernel is supported{lacking}"),

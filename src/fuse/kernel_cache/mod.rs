@@ -44,6 +44,7 @@
 //! - The kernel may not cache an expired key that is not deleted yet, an inode that has a writer, or a name
 //!   that is being created.
 //! - The kernel may not cache anything in `by-key`, or in a tenant that a removal is clearing.
+//! - The kernel may not cache what it has failed to invalidate at the start (`probe.rs`).
 
 pub(super) mod boundary;
 pub(super) mod declared_tenants;
@@ -51,6 +52,7 @@ pub(super) mod inherited;
 pub(super) mod invalidate;
 mod lanes;
 mod listings;
+pub(super) mod probe;
 mod removed;
 pub(super) mod store_events;
 
@@ -64,8 +66,10 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use super::inodes::Inodes;
 use super::writes::EntryName;
+use super::{CACHE_TTL, NO_CACHE};
 use crate::error::Result;
 use crate::os::device::Number;
+use crate::os::kernel::{self, Feature};
 use crate::os::notify;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Store};
@@ -112,6 +116,11 @@ pub(super) struct KernelCache {
     fenced_requests: Arc<()>,
     /// The invalidations that removals could not wait for, each with the directory of a tenant in its scope.
     overdue: Mutex<Vec<(NodeId, mpsc::Receiver<()>)>>,
+}
+
+/// How long the kernel may cache an answer that only the feature `invalidation` can take back.
+pub(super) fn longest_ttl(invalidation: Feature) -> Duration {
+    if kernel::lacks(invalidation) { NO_CACHE } else { CACHE_TTL }
 }
 
 fn is_closed(home: &TenantEpoch) -> bool {

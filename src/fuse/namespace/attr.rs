@@ -7,12 +7,14 @@ use fuser::{AccessFlags, FileAttr, FileType, INodeNo};
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::reply::{TimedAttr, kind_of, plain};
 use crate::fuse::writes::state::Write;
-use crate::fuse::{CACHE_TTL, CLOCK_TICK, Fs, Inode, NO_CACHE};
+use crate::fuse::{CLOCK_TICK, Fs, Inode, NO_CACHE};
 use crate::key::RecordKind;
+use crate::os::kernel::Feature;
 use crate::os::{self};
 use crate::store::{NodeAttr, NodeId};
 
@@ -122,7 +124,8 @@ impl Fs {
         if self.stand_in.is_some() || self.is_listed_early(id) || self.expects_retry_in(id) {
             return NO_CACHE;
         }
-        self.store.time_left(id).map_or(CACHE_TTL, |left| left.saturating_sub(CLOCK_TICK).min(CACHE_TTL))
+        let longest = longest_ttl(Feature::Invalidation);
+        self.store.time_left(id).map_or(longest, |left| left.saturating_sub(CLOCK_TICK).min(longest))
     }
 
     pub(crate) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {

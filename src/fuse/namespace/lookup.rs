@@ -8,6 +8,7 @@ use fuser::{FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
 use super::entry::RequestName;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
 use crate::fuse::open_files::retried_lookups::Held;
 use crate::fuse::reply::{Answer, TimedAttr, negative};
@@ -18,6 +19,7 @@ use crate::fuse::writes::{EntryName, Flags};
 use crate::fuse::{CACHE_TTL, Fs, Inode, NO_CACHE, virtual_files};
 use crate::key::RecordKind;
 use crate::os::access::SEARCH;
+use crate::os::kernel::Feature;
 use crate::store::{NOWHERE, NodeId};
 
 impl Fs {
@@ -97,6 +99,7 @@ impl Fs {
                 Err(_) => child = self.store.child(dir, name).filter(|now| *now != id),
             }
         }
+        let ttl = ttl.min(longest_ttl(Feature::MissInvalidation));
         // An expired key is there until the keeper comes, and what happens to it until then invalidates no negative entry.
         Ok(TimedAttr { attr: negative(), ttl: if self.store.is_absent(dir, name) { ttl } else { NO_CACHE } })
     }

@@ -8,6 +8,7 @@ use super::handles::{OpenReply, OpenedFile, Opening};
 use super::overwrite::Value;
 use super::pending_write::Writes;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::namespace::access::NewMode;
 use crate::fuse::namespace::entry::{NamedEntry, RequestName};
@@ -15,8 +16,9 @@ use crate::fuse::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::{Event, InodeUse};
-use crate::fuse::{CACHE_TTL, Fs, NO_CACHE};
+use crate::fuse::{Fs, NO_CACHE};
 use crate::key::RecordKind;
+use crate::os::kernel::Feature;
 use crate::store::NodeId;
 
 impl Fs {
@@ -121,7 +123,7 @@ impl Fs {
         if is_temporary {
             writing.step(Event::Temporary);
             // The entry moves to the key with its timeout, which must not outlast a time to live.
-            opened.ttl = if self.store.has_ttls() { NO_CACHE } else { CACHE_TTL };
+            opened.ttl = if self.store.has_ttls() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
         }
         self.writes.list(writing.node);
         Ok(opened)
