@@ -3,6 +3,7 @@
 
 mod buckets;
 mod import;
+mod ranks;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -11,6 +11,10 @@
 //! - An import stops before the store reaches the point at which eviction would start, which is the high
 //!   watermark of any limit. If the command can tell beforehand that the values will not fit, it copies
 //!   nothing.
+//! - The directories of SGLang's ranks are imported after DIR itself, one by one. Each is validated and
+//!   checked for room when its turn comes.
+//! - Other subdirectories are searched for Mooncake's files, three levels deep. If one has any, the import is
+//!   not complete.
 //! - Once it has printed its summary, all copied values are on disk.
 //! - Values that were copied stay in the store even if the command fails.
 //!
@@ -69,7 +73,8 @@
 //!   serve the bucket either.
 //! - `stranger`: The entry belongs to none of Mooncake's directory layouts. Values may be missing if nothing
 //!   in Mooncake's data subdirectory (the *fsdir*) fits any layout. In that case, check the path that you
-//!   gave and the option `--fsdir`.
+//!   gave and the option `--fsdir`. Values are also missing if the entry is a directory with Mooncake's
+//!   files. Import that directory too.
 //! - `symlink`: The entry is a symbolic link, which the import does not follow. Values may be missing if the
 //!   link leads to Mooncake's files. Replace the link with its target.
 
@@ -89,7 +94,8 @@ use crate::config::{Checksum, CoordinatorWords, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::FSDIR;
-use crate::store::legacy::import::{ImportFinding, ImportOptions, ImportSummary, import};
+use crate::store::legacy::import::{ImportFinding, ImportOptions, ImportSummary};
+use crate::store::legacy::ranks::Sources;
 use crate::store::legacy::{TenantMap, TenantRule, Tree};
 
 /// Copy the values of a Mooncake storage directory into a store that is not mounted
@@ -98,7 +104,7 @@ use crate::store::legacy::{TenantMap, TenantRule, Tree};
 pub(super) struct ImportArgs {
     /// Directory that holds the store. It is created if it is missing
     store: PathBuf,
-    /// Mooncake's storage directory. The command only reads it
+    /// Mooncake's storage directory, or SGLang's ssd_offload_path with all its ranks. The command only reads it
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
     /// Name of Mooncake's data directory inside DIR, which Mooncake calls the fsdir
@@ -152,8 +158,8 @@ impl ImportArgs {
 
 /// Copies, and says what was done and what was not.
 pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
-    let tree = Tree::open(&args.from, &args.fsdir, args.tenants()?)?;
-    keep_apart(&args.store, tree.path())?;
+    let sources = Sources::below(Tree::open(&args.from, &args.fsdir, args.tenants()?)?)?;
+    sources.paths().try_for_each(|fsdir| keep_apart(&args.store, fsdir))?;
     // Modes are those of the directory's files.
     rustix::process::umask(rustix::fs::Mode::empty());
     let mut shown = Progress::new();
@@ -166,12 +172,12 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     let opened = removals.wait_until_open(update);
     let update = &mut |phase: &str, count, total| shown.update_of(phase, count, total);
     let options = ImportOptions { replace: args.replace };
-    let imported = opened.and_then(|()| import(removals.store(), &tree, options, update));
+    let imported = opened.and_then(|()| sources.import(removals.store(), options, update));
     let closed = removals.close();
     drop(shown);
     let summary = imported?;
     closed?;
-    print(if args.json { format!("{}\n", object(args, &tree, &summary)) } else { human(&summary) })?;
+    print(if args.json { format!("{}\n", object(args, &sources.top, &summary)) } else { human(&summary) })?;
     if summary.left() == 0 { Ok(()) } else { Err(Stop::Status(1)) }
 }
 

@@ -202,7 +202,7 @@ pub(in crate::cli) struct MountArgs {
     /// Serve the values in this Mooncake storage directory without copying them first. They may be single
     /// files or buckets. A key moves into the store when it is rewritten
     #[arg(long, value_name = "DIR", help_heading = LEGACY)]
-    pub(super) attach_legacy: Option<PathBuf>,
+    pub(super) attach_legacy: Vec<PathBuf>,
     /// Name of Mooncake's data directory inside the directory of --attach-legacy [default: file_per_key_dir]
     #[arg(long, value_name = "NAME", help_heading = LEGACY)]
     legacy_fsdir: Option<PathBuf>,
@@ -397,7 +397,7 @@ impl MountArgs {
             return Err(Error::new(Kind::Invalid, sentence));
         }
         // Not by the parser: a part of this may be in `-o`, and the rest not.
-        if self.attach_legacy.is_none() && (self.legacy_fsdir.is_some() || !self.map_tenant.is_empty()) {
+        if self.attach_legacy.is_empty() && (self.legacy_fsdir.is_some() || !self.map_tenant.is_empty()) {
             return Err(Error::new(Kind::Invalid, "--legacy-fsdir and --map-tenant need --attach-legacy"));
         }
         // A daemon's arguments lack --supervise, and may have the other two in `-o`.
@@ -541,10 +541,22 @@ impl MountArgs {
         EvictOptions::new(self.evict_queues, self.evict_lifetime, self.evict_ghosts)
     }
 
+    /// A warning for each `--attach-legacy` that a later one overrides.
+    pub(in crate::cli) fn unattached_warnings(&self) -> impl Iterator<Item = String> {
+        let dropped = self.attach_legacy.iter().filter(|dir| Some(*dir) != self.attach_legacy.last());
+        dropped.map(|dir| {
+            format!(
+                "warning: only the last --attach-legacy counts, so {} is neither served nor cleared by removals \
+                 (copy it with fencefs import)",
+                dir.display()
+            )
+        })
+    }
+
     /// The legacy directory, by a path that means the same from everywhere. One that the mount would cover, or that
     /// would hold it, is refused.
     pub(in crate::cli) fn attach(&self, mountpoint: &Path) -> Result<Option<AttachLegacy>> {
-        let given = self.attach_legacy.as_ref().filter(|_| self.drive_fault().is_none());
+        let given = self.attach_legacy.last().filter(|_| self.drive_fault().is_none());
         let Some(given) = given else { return Ok(None) };
         let dir = given.canonicalize().map_err(cannot("attach", given))?;
         let fsdir = self.legacy_fsdir.clone().unwrap_or_else(|| legacy::FSDIR.into());

@@ -93,6 +93,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
     let Ok(tenants) = tenants::read_for_command(args).inspect_err(|e| complain(&e.to_string())) else {
         return Err(Stop::Status(2));
     };
+    args.unattached_warnings().for_each(|warning| complain(&warning));
     if args.reload {
         reload::run(args, daemon_argv, tenants.as_ref())?;
         tell_of_stand_in(args);

@@ -145,7 +145,7 @@ impl<'a> Start<'a> {
     fn open_interim(&mut self, keep_awake: bool) -> Result<Served> {
         let known = Some(self.last_outline()).filter(|outline| !outline.is_empty());
         let known = known.unwrap_or_else(|| Arc::new(Outline::saved_in(&self.place.store)));
-        let has_attached = self.args.attach_legacy.is_some();
+        let has_attached = !self.args.attach_legacy.is_empty();
         let (stand_in, outline) =
             StandIn::while_opening(&self.place.store, &known, has_attached, keep_awake)?;
         if let Some(file) = &self.outline {

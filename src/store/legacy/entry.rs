@@ -63,8 +63,8 @@ pub enum Why {
     Special,
     /// A directory that belongs to no layout. Its contents were not read.
     Directory,
-    /// An unknown directory in a tree that has nothing resembling a Mooncake layout. The user may have given the wrong
-    /// path, in which case the values could be inside this directory.
+    /// A directory that may hold values, and was not read. Either it has Mooncake's files, or nothing in the tree
+    /// resembles a Mooncake layout, so that the user may have given the wrong path.
     Unlike,
     /// A pack file that fencefs does not read, such as the offset allocator's pool in an attached directory.
     Unread(Pack, Part),
@@ -148,8 +148,8 @@ impl fmt::Display for Why {
                 f.write_str("this directory is not part of any Mooncake layout; nothing below it is read")
             }
             Why::Unlike => f.write_str(
-                "neither this directory nor anything beside it matches a Mooncake layout: if it holds \
-                 values, give Mooncake's storage directory and its fsdir",
+                "this directory may hold values of Mooncake, but is not read (to copy them, give fencefs \
+                 import their storage directory and its fsdir)",
             ),
             Why::Unread(pack, Part::Values) => write!(
                 f,

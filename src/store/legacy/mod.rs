@@ -23,6 +23,7 @@ pub(super) mod entry;
 pub mod import;
 mod migrate;
 mod packs;
+pub(crate) mod ranks;
 mod recognise;
 mod staging;
 mod take_out;

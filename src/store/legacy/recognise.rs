@@ -1,4 +1,4 @@
-//! Suggests the right path when the directory that a user gave is not a Mooncake storage directory.
+//! Recognises Mooncake's data below the directory that a user gave, and suggests the right path.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -7,11 +7,61 @@ use std::path::Path;
 use super::packs::entries_of;
 use crate::error::Result;
 use crate::format::layout::Shards;
-use crate::format::legacy::Pack;
-use crate::os::{Dir, EntryType};
+use crate::format::legacy::{Pack, Part};
+use crate::os::{Dir, DirEntry, EntryType};
+use crate::store::record_file::is_obstacle;
 
 /// The most subdirectories that are searched for Mooncake's files.
 const MOST: usize = 1000;
+
+/// How many levels of foreign directories are searched for Mooncake's values.
+const LEVELS: u32 = 3;
+
+/// Returns whether SGLang gives this name to the storage directory of a rank, as in `rank_0_1_0_0`.
+pub(super) fn is_rank(name: &[u8]) -> bool {
+    let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
+    name.strip_prefix(b"rank_").is_some_and(|numbers| numbers.split(|b| *b == b'_').all(is_number))
+}
+
+/// Returns whether an entry of `dir` is or contains another storage directory with values.
+pub(super) fn holds_values(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bool> {
+    search(dir, entry, fsdir, LEVELS)
+}
+
+fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool> {
+    if entry.kind == EntryType::File {
+        return Ok(false);
+    }
+    let inside = match dir.read_dir(&entry.name) {
+        Ok(Some(inside)) => inside,
+        Ok(None) => return Ok(false),
+        // Of a link, a mount or another user's directory, only the name is known.
+        Err(e) if is_obstacle(&e) || e.errno() == libc::EACCES => return Ok(is_rank(&entry.name)),
+        Err(e) => return Err(e),
+    };
+    for entry in entries_of(&inside)? {
+        let is_found = match entry.kind {
+            EntryType::File => matches!(Pack::of(&entry.name), Some((_, Part::Values))),
+            EntryType::Dir if fsdir == OsStr::from_bytes(&entry.name) => has_shards(&inside, &entry.name),
+            _ => levels > 1 && search(&inside, &entry, fsdir, levels - 1)?,
+        };
+        if is_found {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether an fsdir has shard directories. One that cannot be read may have some.
+fn has_shards(above: &Dir, fsdir: &[u8]) -> bool {
+    let entries = above.read_dir(fsdir).and_then(|dir| dir.as_ref().map_or(Ok(Vec::new()), entries_of));
+    entries.map_or(true, |entries| entries.iter().any(|entry| is_level(&entry.name)))
+}
+
+/// Returns whether a shard directory of either layout may have this name.
+pub(super) fn is_level(name: &[u8]) -> bool {
+    Shards::MANY.is_level(name) || matches!(name, [b'a'..=b'p'])
+}
 
 /// Returns Mooncake's name for the backend that wrote in `dir`, if any did.
 fn backend_of(dir: &Dir, fsdir: &Path) -> Result<Option<&'static str>> {
@@ -31,7 +81,11 @@ fn backend_of(dir: &Dir, fsdir: &Path) -> Result<Option<&'static str>> {
 /// storage directory) or one level too high (it contains the storage directory).
 pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
     let dirs: Vec<_> = entries_of(dir)?.into_iter().filter(|entry| entry.kind == EntryType::Dir).collect();
-    let is_level = |name: &[u8]| Shards::MANY.is_level(name) || matches!(name, [b'a'..=b'p']);
+    if dirs.iter().any(|entry| is_rank(&entry.name)) {
+        let advice = "it has a directory for each rank of SGLang, and a mount can attach only one; copy the \
+                      values of all ranks with fencefs import";
+        return Ok(Some(advice.into()));
+    }
     if !dirs.is_empty() && dirs.iter().all(|entry| is_level(&entry.name)) {
         return Ok(Some(
             "it is the fsdir of Mooncake's file_per_key_storage_backend; give its parent directory, and \

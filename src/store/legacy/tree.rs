@@ -32,6 +32,10 @@ use crate::store::threads::walkers::{Walker, Walkers};
 pub struct Tree {
     fsdir: Dir,
     path: PathBuf,
+    /// The name that the user gave for the fsdir.
+    fsdir_name: PathBuf,
+    /// The storage directory, unless it is the fsdir.
+    parent: Option<Dir>,
     tenants: TenantMap,
     /// The files that hold many values each, such as buckets.
     packs: Packs,
@@ -87,12 +91,15 @@ impl Tree {
                 let shown = path.join(OsStr::from_bytes(name));
                 return Err(Error::new(Kind::Unsupported, format!("{}: {why}", shown.display())));
             }
-            if readable.is_empty() {
+            let has_ranks = entries_of(&above)?.iter().any(|entry| recognise::is_rank(&entry.name));
+            if readable.is_empty() && (in_place || !has_ranks) {
                 return Err(no_directory(&path, &above, fsdir)?);
             }
             return Ok(Tree {
                 fsdir: above,
                 path,
+                fsdir_name: fsdir.to_owned(),
+                parent: None,
                 tenants,
                 packs,
                 above: None,
@@ -100,15 +107,25 @@ impl Tree {
             });
         };
         let place = |dir: &Dir| dir.attr().map(|attr| (attr.dev, attr.ino));
+        let parent = (place(&opened)? != place(&above)?).then_some(above);
         // If the fsdir is ".", it is the storage directory itself, and its packs must not be listed twice.
-        let (packs, above) = if place(&opened)? == place(&above)? {
+        let (packs, above) = if parent.is_none() {
             (packs, None)
         } else if open(&at, "")?.is_empty()? {
             (open(&path, "../")?, None)
         } else {
             (open(&at, "")?, Some(open(&path, "../")?))
         };
-        Ok(Tree { _mooncake_lock: lock(&packs)?, fsdir: opened, path: at, tenants, packs, above })
+        Ok(Tree {
+            _mooncake_lock: lock(&packs)?,
+            fsdir: opened,
+            path: at,
+            fsdir_name: fsdir.to_owned(),
+            parent,
+            tenants,
+            packs,
+            above,
+        })
     }
 
     /// Returns the path of the fsdir, the directory in which Mooncake keeps one file per key.
@@ -143,10 +160,53 @@ impl Tree {
         list().map_err(|e: Error| e.context(self.path.display()))
     }
 
-    /// Lists the pack files, in the fsdir or its parent, whose values are not served.
+    /// Lists the directories, in the fsdir or beside it, that hold the values of another storage directory.
+    fn nested(&self) -> Result<Vec<Rejected>> {
+        let mut nested = Vec::new();
+        for (dir, way) in [(Some(&self.fsdir), ""), (self.parent.as_ref(), "../")] {
+            let Some(dir) = dir else { continue };
+            for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
+                let is_own = match way {
+                    "" => recognise::is_level(&entry.name) || entry.name == STAGING.as_bytes(),
+                    _ => self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name),
+                };
+                let path = [way.as_bytes(), &entry.name].concat();
+                let named = |e: Error| e.context(self.display_path(&path));
+                if !is_own && recognise::holds_values(dir, &entry, &self.fsdir_name).map_err(named)? {
+                    nested.push(Rejected { path: path.into(), at: None, why: Why::Unlike });
+                }
+            }
+        }
+        Ok(nested)
+    }
+
+    /// Opens the directories of SGLang's ranks that have values. Returns each with its path from the fsdir.
+    pub(super) fn ranks(&self) -> Result<Vec<(PathBuf, Tree)>> {
+        let mut ranks = Vec::new();
+        for Rejected { path, .. } in self.nested()? {
+            let way = PathBuf::from(OsStr::from_bytes(&path));
+            let dir = self.path.join(&way);
+            if way.file_name().is_some_and(|name| recognise::is_rank(name.as_bytes())) && !dir.is_symlink() {
+                ranks.push((way, Tree::open(&dir, &self.fsdir_name, self.tenants.clone())?));
+            }
+        }
+        ranks.sort_by(|a, b| a.0.cmp(&b.0));
+        Ok(ranks)
+    }
+
+    /// Turns a path from the fsdir into one from the storage directory.
+    pub(super) fn path_from_top(&self, at: &[u8]) -> PathBuf {
+        match at.strip_prefix(b"../") {
+            None if self.parent.is_some() => self.fsdir_name.join(OsStr::from_bytes(at)),
+            beside => OsStr::from_bytes(beside.unwrap_or(at)).into(),
+        }
+    }
+
+    /// Lists the pack files and directories, in the fsdir or its parent, whose values are not served.
     pub(in crate::store) fn unread(&self) -> Result<Vec<Rejected>> {
         let mut others = self.list_packs()?.1;
         others.retain(|rejected| matches!(rejected.why, Why::Unread(_, Part::Values)));
+        others.extend(self.nested()?);
         Ok(others)
     }
 
@@ -174,15 +234,18 @@ impl Tree {
             entries.retain(|entry| entry.kind != EntryType::File || !is_of_packs(&entry.name));
         }
         let (packs, others_of_packs) = self.list_packs()?;
+        let nested = self.nested()?;
+        let has_ranks = entries.iter().any(|entry| recognise::is_rank(&entry.name)) && !nested.is_empty();
+        entries.retain(|entry| !nested.iter().any(|rejected| *rejected.path == *entry.name));
         let canonical = entries.iter().any(|e| is_level(e, true));
         let (levels, others): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|e| is_level(e, true) || is_level(e, false));
-        let has_layout = !levels.is_empty() || !packs.is_empty();
+        let has_layout = !levels.is_empty() || !packs.is_empty() || has_ranks;
         let walk = TreeWalk { tree: self, visit, canonical, has_levels: !levels.is_empty(), has_layout };
         for entry in others {
             walk.reject(&self.fsdir, &[], &entry)?;
         }
-        others_of_packs.into_iter().map(TreeEntry::Rejected).try_for_each(visit)?;
+        others_of_packs.into_iter().chain(nested).map(TreeEntry::Rejected).try_for_each(visit)?;
         self.packs.load_indexes(walkers, &packs).map_err(|e| e.context(self.path.display()))?;
         let mut count = 0;
         let upper = |level: &DirEntry, walker: &Walker<'_>| walk.upper(level, walker);
@@ -328,7 +391,7 @@ struct TreeWalk<'a> {
     canonical: bool,
     /// The fsdir has shard directories of either layout.
     has_levels: bool,
-    /// The tree has shard directories or packs, so it looks like Mooncake's.
+    /// The tree has shard directories, packs or ranks, so it looks like Mooncake's.
     has_layout: bool,
 }
 
@@ -498,9 +561,8 @@ impl TreeWalk<'_> {
         let Ok(behind) = std::fs::metadata(self.tree.path.join(OsStr::from_bytes(path))) else {
             return Why::Symlink;
         };
-        let is_level = |part: &[u8]| Shards::MANY.is_level(part) || matches!(part, [b'a'..=b'p']);
         let is_in_place = match path.split(|b| *b == b'/').count() {
-            1 | 2 => behind.is_dir() && path.split(|b| *b == b'/').all(is_level),
+            1 | 2 => behind.is_dir() && path.split(|b| *b == b'/').all(recognise::is_level),
             _ => behind.is_file() && LegacyPath::parse(path).is_some(),
         };
         if is_in_place { Why::Linked } else { Why::Symlink }

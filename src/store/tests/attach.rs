@@ -536,7 +536,8 @@ fn eviction_takes_legacy_values_in_order() {
             index.order.all().iter().map(|(s, _)| index.at(*s).name.to_vec()).collect()
         };
         if migrated {
-            for name in &order {
+            // The oldest goes last, so it would be the newest if a migration lost its place.
+            for name in order.iter().rev() {
                 bench.migrate(id_of(&bench, "default", name)).unwrap();
             }
             assert!(files(dir.path()).is_empty());

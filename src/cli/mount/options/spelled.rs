@@ -51,6 +51,7 @@ fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
         "tenants" => values
             .map(|file| joined("tenants=", std::path::absolute(file).unwrap_or_else(|_| file.into())))
             .collect(),
+        "attach-legacy" => values.rev().take(1).map(|dir| joined("attach-legacy=", dir)).collect(),
         _ if arg.get_action().takes_values() => {
             values.map(|value| joined(&format!("{long}="), value)).collect()
         }

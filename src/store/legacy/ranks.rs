@@ -1,0 +1,55 @@
+//! Imports a Mooncake directory together with the storage directories that SGLang makes in it for its ranks.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::Tree;
+use super::import::{ImportOptions, ImportProgress, ImportSummary, import};
+use crate::error::Result;
+use crate::store::Store;
+
+/// The directories of one import.
+pub(crate) struct Sources {
+    pub(crate) top: Tree,
+    /// Each rank with its path from the fsdir of `top`.
+    ranks: Vec<(PathBuf, Tree)>,
+}
+
+impl Sources {
+    /// Opens all ranks, so that one which is in use stops the import before it begins.
+    pub(crate) fn below(top: Tree) -> Result<Sources> {
+        Ok(Sources { ranks: top.ranks()?, top })
+    }
+
+    /// The paths of all fsdirs.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.ranks.iter().map(|(_, rank)| rank.path()).chain([self.top.path()])
+    }
+
+    /// Imports one directory after the other.
+    pub(crate) fn import(
+        &self,
+        store: &Arc<Store>,
+        options: ImportOptions,
+        progress: ImportProgress<'_>,
+    ) -> Result<ImportSummary> {
+        let mut all = import(store, &self.top, options, progress)?;
+        for (way, rank) in &self.ranks {
+            let summary =
+                import(store, rank, options, progress).map_err(|e| e.context(rank.path().display()))?;
+            all.imported += summary.imported;
+            all.imported_bytes += summary.imported_bytes;
+            all.replaced += summary.replaced;
+            all.already_there += summary.already_there;
+            // The import of `top` has reported the rank as unread.
+            all.findings.retain(|finding| *finding.path != *way.as_os_str().as_bytes());
+            for mut finding in summary.findings {
+                finding.path = way.join(rank.path_from_top(&finding.path)).as_os_str().as_bytes().into();
+                all.findings.push(finding);
+            }
+        }
+        all.findings.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(all)
+    }
+}
