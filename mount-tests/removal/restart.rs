@@ -207,3 +207,21 @@ fn many_requests_lose_nothing() {
         b.assert_untouched(m);
     });
 }
+
+/// A daemon that is killed during its stop leaves `checkpoint.new`.
+#[test]
+fn no_file_of_the_store_keeps_a_removed_name() {
+    if !crate::machine::can_hand_over() {
+        return;
+    }
+    let mut m = crate::harness::Builder::new().arg("--max-wait=20s").mount();
+    m.shell("mkdir -p $R/a/secret-directory $R/b/other-directory; echo v > $R/a/secret-key").ok();
+    m.umount();
+    m.shell(
+        "cp $S/checkpoint $S/checkpoint.new; grep -q secret $S/checkpoint.new; grep -q secret $S/outline",
+    )
+    .ok();
+    m.mount();
+    remove(&m, "tenant=a");
+    m.shell("no_match -r secret $S --exclude=outline.new; grep -q other-directory $S/outline").ok();
+}

@@ -497,6 +497,7 @@ impl Agent {
             // That took its time: it may be another ledger by now, with another request of the same generation.
             self.require_no_loss()?;
         }
+        self.store.clear_saved_outline()?;
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost: what is no longer pending was recorded.
             let pending = self.standing()?.pending;

@@ -162,10 +162,37 @@ impl Store {
     pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
         self.require_parts()?;
-        match outline {
+        // A removal may have overtaken the caller. The lock orders this write and `clear_saved_outline`.
+        let _order = self.removing().lock_tenants();
+        match outline.map(|outline| self.without_removed(outline)) {
             Some(outline) => write_root_file(&self.root.dir, layout::OUTLINE, &outline.to_json(), false),
             None => self.root.dir.unlink(layout::OUTLINE).map(drop),
         }
+    }
+
+    /// Takes the directories that removals have deleted out of the saved outline.
+    pub(crate) fn clear_saved_outline(&self) -> Result<()> {
+        // Wait for a write that began before the removal.
+        drop(self.removing().lock_tenants());
+        let saved = Outline::saved_in(self.path());
+        if self.without_removed(&saved) == saved {
+            return Ok(());
+        }
+        // A full disk must not stop a removal.
+        self.save_outline(Some(&saved)).or_else(|_| self.save_outline(None))
+    }
+
+    /// An outline without the directories of the tenants that were cleared since it was made.
+    fn without_removed(&self, outline: &Outline) -> Outline {
+        let is_removed = |path: &str| {
+            let (name, _) = path.strip_prefix('/')?.split_once('/')?;
+            let epoch: u64 =
+                outline.directories.get(&format!("/{name}"))?.tenant.as_ref()?.epoch.parse().ok()?;
+            Some(epoch < self.storage().epoch_of(&Tenant::new(&decode(name.as_bytes())?).ok()?).0)
+        };
+        let mut kept = outline.clone();
+        kept.directories.retain(|path, _| is_removed(path) != Some(true));
+        kept
     }
 
     fn with_paths(&self, parent: &str, children: Vec<NodeId>) -> Vec<(NodeId, String)> {

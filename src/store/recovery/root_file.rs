@@ -31,6 +31,11 @@ pub(in crate::store) fn write_root_file(
     file.replace()
 }
 
+/// The name that the next content of a file has while it is written.
+pub(super) fn unfinished_name(name: &str) -> String {
+    format!("{name}.new")
+}
+
 /// The next content of a file at the store's root, under a temporary name. Dropping it deletes it, so that no partial
 /// file stays on a full disk.
 pub(super) struct NewRootFile<'a> {
@@ -47,7 +52,7 @@ pub(super) struct NewRootFile<'a> {
 impl<'a> NewRootFile<'a> {
     /// With `is_durable`, the content and the name will survive a power loss.
     pub(super) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
-        let temporary = format!("{name}.new");
+        let temporary = unfinished_name(name);
         root.unlink(&temporary)?;
         let file = root.create_file(&temporary, 0o600)?;
         Ok(NewRootFile {
