@@ -5,6 +5,7 @@ mod copies;
 mod crash;
 pub(crate) mod etcd;
 mod members;
+mod one_store;
 mod outage;
 mod partition;
 mod security;
@@ -456,19 +457,24 @@ fn offline_commands_know_a_store_of_a_fleet() {
     assert!(!has(&mounts[1], "default") && has(&mounts[1], "other"));
 }
 
-/// A tenant need not be at every host: who does not have it has nothing of it, and says so.
+/// A tenant need not be at every host: one that lacks it takes the request all the same.
 #[test]
 fn a_tenant_that_is_at_one_host_is_removed_for_all() {
     let Some((_cluster, mounts)) = fleet::<2>(1) else { return };
     mounts.iter().for_each(fill);
     fs::create_dir(mounts[0].mnt.join("rare")).unwrap();
     put(&mounts[0], "rare/key", "value");
-    let (done, reply) = mounts[1].control("remove-all tenant=rare");
+    let (done, reply) = mounts[1].control("remove-all tenant=nowhere");
     assert_eq!((done, &reply["code"]), (Err(libc::ENOENT), &"UNKNOWN_TENANT".into()), "{reply}");
-    let generation = submit(&mounts[0], "tenant=rare");
+    let generation = submit(&mounts[1], "tenant=rare");
     let done = wait_complete(&mounts[0], generation);
     assert_eq!(listed(&done, "acked").len(), 2, "{done}");
     assert!(!has(&mounts[0], "rare") && mounts.iter().all(|m| has(m, "other")));
+    wait_complete(&mounts[1], generation);
+    fs::remove_dir(mounts[0].mnt.join("rare")).unwrap();
+    // An invalid id is refused after the tenant is found, so these lines make no request.
+    let line = "remove-all tenant=rare id=a\u{200b}";
+    assert!(wait_until(PATIENCE, || mounts[1].control(line).0 == Err(libc::ENOENT)));
     // Made afterwards, it is of the epoch that all know.
     fs::create_dir(mounts[1].mnt.join("rare")).unwrap();
     let epoch = mounts[1].control("epoch tenant=rare").1["epoch"].as_u64();
@@ -485,23 +491,14 @@ fn a_host_that_cannot_remove_is_named_at_the_others() {
     let (done, reply) = mounts[1].control("remove-all tenant=default");
     assert_eq!((done, &reply["code"]), (Err(libc::EOPNOTSUPP), &"UNSUPPORTED_TENANT_LOCAL_CLEANUP".into()));
     let generation = submit(&mounts[0], "tenant=default");
-    let mut seen = Value::Null;
-    assert!(
-        wait_until(PATIENCE, || {
-            seen = request(&mounts[0], generation);
-            seen["state"] == "complete" || seen["state"] == "failed"
-        }),
-        "{seen}"
-    );
-    let kept = fs::read_dir(mounts[1].store.join("data/.quarantine")).into_iter().flatten().count();
-    if seen["state"] == "failed" {
-        let why = seen["last_error"].as_str().unwrap();
-        assert!(why.contains("at ") && why.contains("stranger"), "{why}");
-        fs::remove_file(&stranger).unwrap();
-        mounts[1].control("retry").0.unwrap();
-        wait_complete(&mounts[0], generation);
-    } else {
-        assert_eq!(kept, 1, "it was not deleted");
+    let why = one_store::failure(&mounts[0], generation);
+    for words in ["at ", "UNSUPPORTED_TENANT_LOCAL_CLEANUP", "default/0/stranger", "Move it out of the store"]
+    {
+        assert!(why.contains(words), "{why}");
     }
+    assert!(!has(&mounts[1], "default"), "its keys are hidden meanwhile");
+    fs::remove_file(&stranger).unwrap();
+    mounts[1].control("retry").0.unwrap();
+    wait_complete(&mounts[0], generation);
     assert!(mounts.iter().all(|m| !has(m, "default") && has(m, "other")));
 }

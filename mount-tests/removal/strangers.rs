@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use crate::harness::{BINARY, Mount, each};
 use crate::removal::{
-    Bystander, Control, assert_counters_equal_the_disk, assert_empty, generation, record_of, remove,
-    requests, two_tenants,
+    Bystander, Control, assert_counters_equal_the_disk, assert_empty, record_of, remove, requests,
+    two_tenants,
 };
 
 /// What may stand in A's directory without being A's: a name, how it is planted (`D` is A's epoch directory, `H` a
@@ -173,29 +173,17 @@ fn names_that_lead_out_are_no_tenants() {
     });
 }
 
-/// A stranger that comes after the request was made, or that a crash left in the trash, is nobody's to delete.
 #[test]
-fn a_stranger_beside_the_epochs_survives_a_tenant_removal_or_refuses_it() {
+fn a_stranger_beside_the_epochs_refuses_a_tenant_removal() {
     each(|m| {
         two_tenants(m);
         m.shell("echo n > $S/data/t/a/notes").ok();
-        let mut control = Control::open(m);
-        let sent = control.send("remove-all tenant=a");
-        let reply = control.line();
-        match sent {
-            Ok(()) => {
-                let second = control.line();
-                assert_eq!(second["state"], "complete", "{second}");
-                assert!(generation(&second) > 0);
-                assert_empty(m, "a");
-            }
-            Err(errno) => {
-                assert_eq!(errno, libc::EOPNOTSUPP, "{reply}");
-                m.shell("diff -r --no-dereference $W/copy-a $R/a").ok();
-            }
-        }
-        m.shell("grep -rqx n $S/data/t/a/notes $S/data/.quarantine; diff -r --no-dereference $W/copy-b $R/b")
-            .ok();
+        let (errno, reply) = Control::open(m).refused("remove-all tenant=a");
+        assert_eq!(errno, libc::EOPNOTSUPP, "{reply}");
+        m.shell(
+            "grep -qx n $S/data/t/a/notes; for t in a b; do diff -r --no-dereference $W/copy-$t $R/$t; done",
+        )
+        .ok();
     });
 }
 
@@ -207,7 +195,18 @@ fn each_removal_names_what_it_could_not_prove() {
         let is_named = |m: &Mount| m.status()["last_error"].to_string().contains(".quarantine/a.stranger.");
         assert!(is_named(m), "{}", m.status());
         m.remount();
-        m.shell(&format!("{BINARY} remove-all $R --tenant a")).ok();
+        let said = m.shell(&format!("{BINARY} remove-all $R --tenant a")).ok();
+        assert!(
+            said.contains("left in the quarantine: 1 file ") && said.contains("data/.quarantine/a.*"),
+            "{said}"
+        );
+        for words in ["scope=global id=x", "scope=global id=x wait=60s"] {
+            let mut control = Control::open(m);
+            control.ask(&format!("remove-all {words}"));
+            assert_eq!(control.line()["quarantined"][0]["files"], 1, "{words}");
+        }
+        let of_another = Control::at(&m.keys()).ask("query id=x");
+        assert_eq!(of_another["quarantined"], serde_json::json!([]));
         assert!(is_named(m), "{}", m.status());
     });
 }

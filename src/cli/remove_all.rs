@@ -16,7 +16,7 @@
 //! `state`, because `"ok":true` is also printed when the time runs out. If the daemon dies or stops answering
 //! after it has accepted the request, the command prints the request with `"ok":false`. For a global removal
 //! with an attached Mooncake directory, the member `left_alone` counts that directory's entries that the
-//! removal leaves in place because they are not valid Mooncake values.
+//! removal leaves in place because they are not valid Mooncake values. In a fleet, it is the sum over all hosts.
 
 use std::cell::LazyCell;
 use std::path::PathBuf;
@@ -271,7 +271,8 @@ pub(super) fn human(request: &RemovalRequest) -> String {
              log names them)"
         ),
     };
-    format!("generation {}, {scope}{mode}: {}{note}{left}", request.generation, request.state)
+    let result = format!("generation {}, {scope}{mode}: {}{note}{left}", request.generation, request.state);
+    [vec![result], request.leftovers()].concat().join("\n")
 }
 
 #[cfg(test)]

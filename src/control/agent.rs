@@ -11,7 +11,7 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::config::limits;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
@@ -333,7 +333,7 @@ impl Agent {
                 }
             }
             looked = Instant::now();
-            let seen = self.look(looked);
+            let seen = self.look(looked).inspect(|()| self.record_tenants());
             self.asking.note(LOOKING, &seen);
             self.store.note_work(LOOKING, &seen);
             if seen.is_err() {
@@ -493,11 +493,15 @@ impl Agent {
         let Pending { scope, generation, .. } = removal;
         let storage = self.store.storage();
         if !storage.applied().covers(scope, *generation) {
+            self.prove_in_fleet(removal)?;
             self.store.remove(removal)?;
             // That took its time: it may be another ledger by now, with another request of the same generation.
             self.require_no_loss()?;
         }
         self.store.clear_saved_outline()?;
+        if let Some(membership) = &self.membership {
+            membership.ledger().record_leftovers(storage.identity(), self.store.leftovers()?)?;
+        }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost: what is no longer pending was recorded.
             let pending = self.standing()?.pending;
@@ -506,6 +510,30 @@ impl Agent {
             }
         }
         self.open(scope, *generation)
+    }
+
+    /// Fails where this host would have refused the request. The host that took it has checked only its own store.
+    fn prove_in_fleet(&self, removal: &Pending) -> Result<()> {
+        if self.membership.is_none() || removal.mode == Mode::Logical {
+            return Ok(());
+        }
+        let then =
+            "the scope stays closed on that host, which retries by itself, or at once after fencefs retry";
+        self.store.prove_accepted(&removal.scope).map_err(|e| match e.kind() {
+            Kind::UnprovenOwnership | Kind::UnsupportedCleanup => {
+                Error::new(e.kind(), format!("{}: {e} ({then})", e.code()))
+            }
+            _ => e,
+        })
+    }
+
+    /// Tells the fleet which tenants this store has, so that any host takes a request for them.
+    fn record_tenants(&self) {
+        let Some(membership) = &self.membership else { return };
+        let tenants = self.store.tenant_names();
+        if let Err(e) = membership.ledger().record_tenants(self.store.storage().identity(), tenants) {
+            log::debug!("cannot tell the fleet of this store's tenants yet: {e}");
+        }
     }
 
     /// Notes how an attempt ended, which makes room for the next, and tells who waits for it.

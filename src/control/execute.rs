@@ -40,7 +40,7 @@ pub fn execute(
         }
         Command::Epoch { tenant } => {
             asker.tenant(Some(tenant))?;
-            let epoch = store.home(tenant)?.fence.epoch();
+            let epoch = store.storage().shown_epoch(tenant, store.home(tenant)?.fence.epoch());
             Ok(members(json!({ "tenant": tenant.as_str(), "epoch": epoch.0 })))
         }
         Command::Quota { tenant, bytes, reserve, ttl, evict } => {
@@ -75,7 +75,9 @@ pub fn execute(
         Command::RemoveAll { scope, mode, id } => {
             remove_all(removals, asker, scope, *mode, id.as_deref()).map(|s| report::submitted(&s))
         }
-        Command::Query { request } => described(removals, &visible(removals, asker, request)?),
+        Command::Query { request } => {
+            described(removals, &visible(removals, asker, request)?, asker.tenant.as_ref())
+        }
         Command::Retry { generation } => retry(removals, asker, *generation),
         Command::Requests => {
             let mut requests = removals.requests()?;

@@ -10,6 +10,7 @@ pub(crate) mod find_ioctl;
 mod in_time;
 pub(crate) mod ioctl;
 mod ioctl_argument;
+pub(crate) mod leftovers;
 pub(crate) mod link_ioctl;
 pub(crate) mod load_ioctls;
 pub mod metrics_server;

@@ -4,7 +4,7 @@
 //! The ledger comes first in a submission: what it has refused must have changed nothing, and what it has taken is
 //! carried out whatever happens, so closing a fence is never undone. A tenant's physical removal is refused with
 //! `UNSUPPORTED_TENANT_LOCAL_CLEANUP` where its directory holds what is not proven to be its own. What another host
-//! asked for is accepted when the agent hears of it.
+//! asked for is accepted when the agent hears of it, and the agent then makes that check.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -115,6 +115,9 @@ impl Removals {
         let standing = reached(&*ledger, progress, |_| ledger.standing(root.storage().identity()))?;
         root.storage().require_no_loss(&*ledger, &standing)?;
         root.storage().note_asked(&standing)?;
+        if let Some(fleet) = &fleet {
+            root.storage().note_removals_before_joining(fleet.removals_before_joining());
+        }
         let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
         let catch_up = || {
             if let Some(Err(e)) = fleet.as_ref().map(|fleet| accept_requested(&store, &**fleet)) {
@@ -227,10 +230,7 @@ impl Removals {
         };
         let is_known = known.is_some_and(|known| (&known.scope, known.mode) == (scope, mode));
         if !is_known {
-            scope.tenant().map_or(Ok(()), |tenant| self.store.home(tenant).map(drop))?;
-            if mode == Mode::Physical {
-                self.store.prove_ownership(scope)?;
-            }
+            self.check_new_request(scope, mode)?;
         }
         self.agent.require_no_loss()?;
         let submitted = self.ledger.submit(scope, mode, id);
@@ -246,6 +246,19 @@ impl Removals {
             self.agent.accept_pending()?;
         }
         Ok(Submitted { request: self.as_of_now(request), fresh })
+    }
+
+    /// Refuses a tenant that no host has, and a scope that this host cannot clear.
+    fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
+        if let Some(tenant) = scope.tenant()
+            && let Err(unknown) = self.store.home(tenant)
+        {
+            return match &self.fleet {
+                Some(fleet) if fleet.has_tenant_elsewhere(self.store.storage().identity(), tenant)? => Ok(()),
+                _ => Err(unknown),
+            };
+        }
+        if mode == Mode::Physical { self.store.prove_ownership(scope) } else { Ok(()) }
     }
 
     /// A request, in its state of now.

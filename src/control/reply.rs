@@ -49,7 +49,7 @@
 //!
 //! A name after the errno is the reply's `code`.
 //!
-//! - `remove-all` fails with ENOENT, `UNKNOWN_TENANT`: The tenant does not exist.
+//! - `remove-all` fails with ENOENT, `UNKNOWN_TENANT`: The tenant does not exist, in a fleet on any host.
 //! - `remove-all` fails with EOPNOTSUPP, `UNSUPPORTED_TENANT_LOCAL_CLEANUP`: The tenant's directory in the
 //!   store has a file that fencefs cannot prove to be the tenant's.
 //! - A command that needs the store fails with ENODEV while the mount serves without its drive. These are

@@ -6,18 +6,25 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use super::removals::Removals;
-use super::report;
+use super::{leftovers, report};
 use crate::error::{Error, Kind, Result};
+use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, RequestState};
 
 /// The bounds of the pause between two questions to the ledger. The pause grows with the time waited.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// The members of the reply to `query`, and of the one that ends a wait.
-pub(super) fn described(removals: &Removals, request: &Request) -> Result<Map<String, Value>> {
+/// The members of the reply to `query`, and of the one that ends a wait. `viewer` is the tenant whose own
+/// control file has asked.
+pub(super) fn described(
+    removals: &Removals,
+    request: &Request,
+    viewer: Option<&Tenant>,
+) -> Result<Map<String, Value>> {
     let mut reply = report::named(removals, std::slice::from_ref(request))?.remove(0);
     reply.extend(removals.done_here(request));
+    reply.extend(leftovers::of(removals, request, viewer)?);
     Ok(reply)
 }
 
@@ -49,7 +56,9 @@ impl RemovalWait {
     ) -> RemovalWait {
         let mut members = report::request(&accepted);
         members.extend(removals.done_here(&accepted));
-        let latest = Latest { request: accepted.clone(), members, trouble: None, due: Some(began) };
+        // Even a request that is complete by now needs one question, which tells what it has left.
+        let request = Request { state: RequestState::Pending, ..accepted.clone() };
+        let latest = Latest { request, members, trouble: None, due: Some(began) };
         RemovalWait { accepted, began, limit, latest: Mutex::new(latest) }
     }
 
@@ -66,7 +75,7 @@ impl RemovalWait {
     /// Asks the ledger about the request. This is the only method that can block.
     pub(crate) fn ask(&self, removals: &Removals) {
         let request = removals.request(&RequestName::Generation(self.accepted.generation));
-        let answer = request.and_then(|request| Ok((described(removals, &request)?, request)));
+        let answer = request.and_then(|request| Ok((described(removals, &request, None)?, request)));
         let due = Some(Instant::now() + self.pause());
         let mut latest = self.latest.lock();
         match answer {
@@ -93,6 +102,9 @@ impl RemovalWait {
         }
         if self.began.elapsed() < self.limit {
             return None;
+        }
+        if self.accepted.state == RequestState::Complete {
+            return Some(Ok(()));
         }
         let trouble = latest.trouble.as_ref().map_or(String::new(), |e| format!(" ({e})"));
         let why = format!("the removal is not complete after {:?}{trouble}", self.limit);

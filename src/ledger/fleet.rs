@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::markers::Applied;
 use super::request::Pending;
-use crate::scope::Generation;
+use crate::scope::{Generation, Scope};
 
 /// How one storage stands.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,6 +54,27 @@ pub(crate) struct RosterEntry {
     pub(crate) status: StorageStatus,
     /// If the storage is absent: the one that its host now runs in its place.
     pub(crate) replaced_by: Option<Uuid>,
+}
+
+/// The files of a store that no removal deletes, although they may hold values. Hosts exchange this as JSON.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Leftovers {
+    /// The store's host, if this was read from a fleet's ledger.
+    pub(crate) host: Option<String>,
+    /// How many files the quarantine has from each tenant's directory.
+    pub(crate) quarantined: BTreeMap<String, u64>,
+    /// How many entries of the attached directory are not records, if one is attached.
+    pub(crate) attached: Option<u64>,
+}
+
+impl Leftovers {
+    pub(crate) fn quarantined_in(&self, scope: &Scope) -> u64 {
+        match scope.tenant() {
+            Some(tenant) => self.quarantined.get(tenant.as_str()).copied().unwrap_or(0),
+            None => self.quarantined.values().copied().fold(0, u64::saturating_add),
+        }
+    }
 }
 
 /// Whether anything can be expected of a storage.

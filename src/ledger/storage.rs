@@ -22,6 +22,8 @@ pub struct StorageFile {
     identity: RwLock<Uuid>,
     /// What is durable, and nothing else.
     applied: RwLock<Arc<Applied>>,
+    /// The removals that its fleet had before it joined. They delete nothing here, but count for the epochs.
+    before_joining: RwLock<Applied>,
     tokens: Mutex<Tokens>,
     /// What is noted durably of what a coordinator asked for.
     asked: Mutex<LastRequests>,
@@ -51,6 +53,7 @@ impl StorageFile {
             identity: RwLock::new(identity),
             database,
             applied: RwLock::new(Arc::new(applied)),
+            before_joining: RwLock::default(),
             tokens,
             asked: Mutex::new(asked),
         })
@@ -91,6 +94,19 @@ impl StorageFile {
     /// The epoch of a tenant.
     pub fn epoch_of(&self, tenant: &Tenant) -> Epoch {
         self.applied.read().epoch_of(tenant)
+    }
+
+    pub(crate) fn note_removals_before_joining(&self, removals: Applied) {
+        *self.before_joining.write() = removals;
+    }
+
+    pub(crate) fn removals_before_joining(&self) -> Applied {
+        self.before_joining.read().clone()
+    }
+
+    /// The number under which programs know the epoch that is `stored` on this disk. It is the same on all hosts.
+    pub(crate) fn shown_epoch(&self, tenant: &Tenant, stored: Epoch) -> Epoch {
+        self.before_joining.read().epoch_of(tenant).max(stored)
     }
 
     /// Whether a request has been applied.

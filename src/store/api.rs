@@ -29,6 +29,21 @@ impl Store {
         self.removing().prove_ownership(scope)
     }
 
+    /// Like [`Store::prove_ownership`], for a request that cannot be refused any more. The tenant need not exist here.
+    pub(crate) fn prove_accepted(&self, scope: &Scope) -> Result<()> {
+        self.removing().prove_scope(scope)
+    }
+
+    /// Counts the files that no removal deletes.
+    pub(crate) fn leftovers(&self) -> Result<crate::ledger::Leftovers> {
+        self.removing().leftovers()
+    }
+
+    /// The tenants that exist.
+    pub(crate) fn tenant_names(&self) -> std::collections::BTreeSet<Tenant> {
+        self.records().tenant_epochs_in(&Scope::Global).iter().map(|home| home.tenant.clone()).collect()
+    }
+
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
     /// wait until the removal ends. Nothing is deleted yet.
     ///

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::patience::{ANSWER_WAIT, Task, ask_patiently};
-use super::table::since;
+use super::table::{counted, since};
 use crate::os::mountinfo;
 use crate::printable::{one_line, shell_word};
 
@@ -32,6 +32,16 @@ pub(in crate::cli) struct RemovalRequest {
     pub(in crate::cli) note: Option<String>,
     pub(in crate::cli) deleted_records: Option<u64>,
     pub(in crate::cli) left_alone: u64,
+    quarantined: Vec<Quarantined>,
+}
+
+/// The files that a removal has left in one store's quarantine.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Quarantined {
+    host: Option<String>,
+    files: u64,
+    path: String,
 }
 
 /// A line of `.fencefs/fleet`, or a storage that a request waits for.
@@ -54,6 +64,22 @@ pub(in crate::cli) struct Applied {
 }
 
 impl RemovalRequest {
+    /// What the removal has left in quarantines, a line for each store.
+    pub(in crate::cli) fn leftovers(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for Quarantined { host, files, path } in self.quarantined.iter().take(NAMED) {
+            let host = host.as_ref().map_or(String::new(), |host| format!(" on host {host}"));
+            lines.push(one_line(&format!(
+                "left in the quarantine{host}: {} that may hold values; check and delete {path} in the store",
+                counted(*files, "file")
+            )));
+        }
+        if self.quarantined.len() > NAMED {
+            lines.push(format!("and on {} more hosts, which --json lists", self.quarantined.len() - NAMED));
+        }
+        lines
+    }
+
     /// The hosts that the request waits for, a line each. A store outside a fleet has none.
     pub(in crate::cli) fn awaited(&self, now_ms: u64) -> Vec<String> {
         let stores = self.awaited_in_fleet();

@@ -51,9 +51,11 @@
 //!
 //! Besides, every path ends with every request complete, and a value can be published after a removal.
 //!
-//! Here each store has an identity of its own. `copies` models the rules that make it so.
+//! Here each store has an identity of its own. `copies` models the rules that make it so. `fleet` models hosts that
+//! differ: in what they can clear, in what they leave, and in when they joined.
 
 mod copies;
+mod fleet;
 mod invariants;
 mod mistakes;
 mod steps;

@@ -157,7 +157,11 @@ impl Fs {
             RETAIN => self.retention(who, id)?.ok_or_else(unset)?.to_string(),
             "user.fencefs.digest" => self.store.identity(id)?.digest.to_string(),
             "user.fencefs.tenant" => self.store.identity(id)?.tenant.to_string(),
-            "user.fencefs.epoch" => self.store.identity(id)?.epoch.to_string(),
+            "user.fencefs.epoch" => self
+                .store
+                .identity(id)
+                .map(|it| self.store.storage().shown_epoch(&it.tenant, it.epoch))?
+                .to_string(),
             "user.fencefs.path" => {
                 self.store.identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
             }
@@ -316,20 +320,19 @@ impl Fs {
         let epoch = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok()).map(Epoch);
         let epoch =
             epoch.ok_or_else(|| Error::new(Kind::Invalid, "user.fencefs.epoch must be a decimal number"))?;
-        let now = match subject {
+        match subject {
             Subject::Staged(writing)
                 if writing.unless_published(|staged| staged.expect_epoch(epoch)).is_some() =>
             {
-                epoch
+                Ok(())
             }
-            Subject::Staged(writing) => writing.home.epoch,
+            Subject::Staged(writing) => self.store.require_epoch(&writing.home, epoch),
             // What is edited in place is visible as it happens: its writer is refused before it has done anything.
-            _ => self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?.home.epoch,
-        };
-        if now == epoch {
-            return Ok(());
+            _ => {
+                let open =
+                    self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?;
+                self.store.require_epoch(&open.home, epoch)
+            }
         }
-        let why = format!("the writer expects epoch {epoch}, but the value belongs to epoch {now}");
-        Err(Error::new(Kind::Stale, why))
     }
 }

@@ -98,9 +98,7 @@ impl Fs {
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
             return Err(not_own());
         }
-        if writing.home.epoch != call.batch.epoch {
-            return Err(Error::new(Kind::Stale, "the file belongs to another epoch than the caller expects"));
-        }
+        self.store.require_epoch(&writing.home, call.batch.epoch)?;
         if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
         }

@@ -366,8 +366,18 @@ impl Fs {
         let Ok(request) = self.removals.request(&RequestName::Generation(generation)) else { return };
         // Others may still have to acknowledge it.
         if request.state == RequestState::Failed || self.removals.is_over_here(&request) {
-            self.streams.add_end(generation, &end_line(&request, self.removals.done_here(&request)));
+            self.tell_end(&request);
         }
+    }
+
+    /// Sends the second reply to a removal. It lacks the member `quarantined` if that cannot be learnt.
+    fn tell_end(&self, request: &crate::ledger::Request) {
+        let mut done = self.removals.done_here(request);
+        match crate::control::leftovers::of(&self.removals, request, None) {
+            Ok(left) => done.extend(left),
+            Err(e) => log::warn!("cannot tell what removal {} has left: {e}", request.generation),
+        }
+        self.streams.add_end(request.generation, &end_line(request, done));
     }
 }
 
@@ -388,7 +398,7 @@ fn report_outcome(fs: &Fs, generation: Generation) {
         return;
     }
     match fs.removals.request(&RequestName::Generation(generation)) {
-        Ok(request) => fs.streams.add_end(generation, &end_line(&request, fs.removals.done_here(&request))),
+        Ok(request) => fs.tell_end(&request),
         Err(e) => log::warn!("cannot look up the outcome of removal {generation}: {e}"),
     }
 }

@@ -82,6 +82,7 @@ impl EtcdLedger {
         let member = Member::live(rows::member(row, retired)?, storage)?;
         if let Some(own) = self.own_token(storage) {
             require_token(storage, member.token, own)?;
+            self.note_removals_before_joining(row, floors)?;
         }
         let standing = self.to_standing(storage, found)?;
         // Whoever submits writes the sequence and a floor, and whoever acknowledges when the storage was seen.
@@ -93,6 +94,24 @@ impl EtcdLedger {
         }
         self.standings.lock().insert(storage, (same, standing.clone()));
         Ok(standing)
+    }
+
+    fn note_removals_before_joining(&self, row: &RangeResponse, floors: &RangeResponse) -> Result<()> {
+        let Some(row) = row.one().filter(|_| self.before_joining.get().is_none()) else { return Ok(()) };
+        let first = rows::record::<StorageRow>(row)?.first;
+        let mut before = Applied::default();
+        for entry in &floors.kvs {
+            let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
+            // A floor above `first` is pending or applied here. It hides an earlier one, which was at most `first`.
+            before.advance(&scope, rows::to_floor(entry)?.0.highest().min(first));
+        }
+        self.before_joining.get_or_init(|| before);
+        Ok(())
+    }
+
+    /// The latest removals that the fleet had when the daemon's store joined it.
+    pub(crate) fn removals_before_joining(&self) -> Applied {
+        self.before_joining.get().cloned().unwrap_or_default()
     }
 
     /// What nobody noted, because whoever was to died, somebody of the fleet finds about once an interval.

@@ -18,6 +18,8 @@
 //! | `past/{gen}` | what is left of a request that was dropped and had an id |
 //! | `floor/g`, `floor/t/{tenant}` | highest generations requested: physical, logical; the mark of the higher request |
 //! | `ack/{id}/g`, `ack/{id}/t/{tenant}` | highest generation that a storage acknowledged |
+//! | `has/{id}/t/{tenant}` | nothing; the storage has this tenant |
+//! | `left/{id}` | the files that no removal deletes, if the storage had any at its last acknowledgement |
 
 use uuid::Uuid;
 
@@ -29,8 +31,10 @@ use crate::scope::{Generation, Scope};
 /// Digits of a number in a key, so that the order of keys is that of numbers.
 const DIGITS: usize = 20;
 /// What the keys of a ledger begin with behind its prefix, where there are many.
-pub(super) const KINDS: [&str; 12] =
-    ["storage", "retired", "session", "seen", "rid", "req", "open", "done", "fail", "past", "floor", "ack"];
+pub(super) const KINDS: [&str; 14] = [
+    "storage", "retired", "session", "seen", "rid", "req", "open", "done", "fail", "past", "floor", "ack",
+    "has", "left",
+];
 /// Those of them that have a number and nothing else.
 const NUMBERED: [&str; 5] = ["req", "open", "done", "fail", "past"];
 
@@ -107,6 +111,14 @@ impl Keys {
 
     pub(super) fn ack(&self, id: Uuid, scope: &Scope) -> String {
         self.of(&format!("ack/{id}/{}", scope_name(scope)))
+    }
+
+    pub(super) fn has(&self, id: Uuid, tenant: &Tenant) -> String {
+        self.of(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
+    }
+
+    pub(super) fn left(&self, id: Uuid) -> String {
+        self.of(&format!("left/{id}"))
     }
 
     /// What belongs to a generation: one of `req`, `open`, `done`, `fail`, `past`.

@@ -8,6 +8,7 @@ mod acknowledgements;
 mod client;
 mod failure;
 mod history;
+mod holdings;
 mod keys;
 mod liveness;
 mod members;
@@ -25,7 +26,7 @@ mod trial;
 mod watermarks;
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -40,11 +41,13 @@ use self::rows::Members;
 use self::wire::{Compare, Int};
 use super::fleet::{Census, StorageProgress, StorageStatus};
 use super::local::{HistoryLimits, KEPT_HISTORY};
+use super::markers::Applied;
 use super::request::{Request, RequestName, Submitted};
 use super::trouble::{Lasting, Trouble};
 use super::{Ledger, Token};
 use crate::config::EtcdSettings;
 use crate::error::Result;
+use crate::key::Tenant;
 use crate::scope::{Generation, Mode, Scope};
 
 /// A ledger below a prefix of etcd.
@@ -69,6 +72,10 @@ pub struct EtcdLedger {
     renewing: Mutex<()>,
     /// How storages stood when they were last asked about, and what has changed if that has.
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
+    /// The latest removals from before the daemon's store joined, as of its first poll.
+    before_joining: OnceLock<Applied>,
+    /// The tenants that the daemon has recorded last, and for which identity.
+    recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>)>>,
     /// How many take part, as last counted.
     size: AtomicUsize,
     /// What is complete could not be noted last time.
@@ -99,6 +106,8 @@ impl EtcdLedger {
             sessions: Mutex::default(),
             members: Mutex::default(),
             standings: Mutex::default(),
+            before_joining: OnceLock::new(),
+            recorded_tenants: Mutex::default(),
             size: AtomicUsize::new(0),
             unsettled: AtomicBool::new(false),
             census: Mutex::default(),

@@ -137,6 +137,7 @@ impl Store {
         outline
             .note_removals(self.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)));
         outline.note_removals(self.storage().applied().scopes());
+        outline.note_removals(self.storage().removals_before_joining().scopes());
         let mut room = MOST_DIRECTORIES;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);

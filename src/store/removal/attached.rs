@@ -24,9 +24,8 @@ impl Removing<'_> {
             TreeEntry::Rejected(Rejected { path, why, .. }) => Err(Error::new(
                 Kind::UnprovenOwnership,
                 format!(
-                    "{} may belong to tenant {tenant} ({why}); nothing was removed. Move it away, map its \
-                     tenant with --map-tenant, or only hide the tenant's keys with --logical (mode=logical \
-                     in the control file)",
+                    "{} may belong to tenant {tenant} ({why}); nothing was removed. Move it away, or map its \
+                     tenant with --map-tenant",
                     attached.tree.display_path(&path)
                 ),
             )),

@@ -175,7 +175,7 @@ impl Store {
         let index = self.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
-            epoch: t.home.fence.epoch().0,
+            epoch: self.storage().shown_epoch(&t.home.tenant, t.home.fence.epoch()).0,
             state: state_name(scopes.of(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,

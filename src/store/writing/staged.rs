@@ -131,7 +131,7 @@ impl Staged {
     /// The epoch that the tenant must be in for the value to be published: the one that the writer asked for, or
     /// else the one in which the write began.
     pub fn epoch(&self) -> Epoch {
-        self.expected.unwrap_or(self.tenant_epoch.epoch)
+        self.expected.unwrap_or_else(|| self.store.shown_epoch(&self.tenant_epoch))
     }
 
     /// Makes the publication fail unless the tenant is at this epoch.
@@ -147,7 +147,9 @@ impl Staged {
     /// Fails with [`Kind::Stale`] if a removal has ended the value's epoch, so that it can never be
     /// published.
     pub fn admitted(&self) -> Result<()> {
-        self.tenant_epoch.fence.admits(self.epoch())?;
+        if let Some(expected) = self.expected {
+            self.store.require_epoch(&self.tenant_epoch, expected)?;
+        }
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 

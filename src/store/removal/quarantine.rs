@@ -1,0 +1,133 @@
+//! What a removal deletes from the quarantine, what it moves there, and what it leaves.
+
+use std::fs::File;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::Removing;
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::format::layout;
+use crate::key::{Digest, Tenant};
+use crate::ledger::Leftovers;
+use crate::os::{self, Dir, EntryType, RenameHow};
+use crate::scope::Scope;
+use crate::store::disk::record_attribute::record_of;
+use crate::store::records::quarantine::OWNER_XATTR;
+
+/// An entry of the quarantine directory.
+struct Quarantined {
+    name: Vec<u8>,
+    /// Its path below the store.
+    path: String,
+    /// The tenant in whose directory it was found.
+    found_in: Tenant,
+    /// The tenant whose record it is proven to be.
+    owner: Option<Tenant>,
+}
+
+/// Parses a quarantined file's name, `<tenant>.<digest>.<n>` or `<tenant>.stranger.<n>`. Returns the tenant
+/// in whose directory it was found, and whether it is a stranger.
+fn parse_quarantined_name(name: &[u8]) -> Option<(Tenant, bool)> {
+    let mut parts = name.rsplitn(3, |b| *b == b'.');
+    let (_serial, digest, tenant) = (parts.next()?, parts.next()?, parts.next()?);
+    let is_stranger = digest == b"stranger";
+    let tenant = Tenant::new(tenant).ok().filter(|_| is_stranger || Digest::parse(digest).is_some())?;
+    Some((tenant, is_stranger))
+}
+
+/// Returns the tenant that a quarantined file belongs to: the one in its record metadata, or else the one that was
+/// noted on the file when it was quarantined.
+fn owner_of_quarantined(file: &File) -> Option<Tenant> {
+    let noted = || Tenant::new(&os::xattr_get(file, OWNER_XATTR, 256).ok()??).ok();
+    record_of(file).map(|record| record.tenant).or_else(noted)
+}
+
+impl Removing<'_> {
+    fn quarantined(&self) -> Result<Vec<Quarantined>> {
+        let mut found = Vec::new();
+        for entry in self.disk.quarantine().entries()? {
+            let Some((found_in, is_stranger)) = parse_quarantined_name(&entry.name) else { continue };
+            let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
+            let owner = if is_stranger || entry.kind != EntryType::File {
+                None
+            } else {
+                let opened =
+                    self.disk.quarantine().open_file(&entry.name, false).map_err(|e| e.context(&path))?;
+                let Some(file) = opened else { continue };
+                owner_of_quarantined(&file)
+            };
+            found.push(Quarantined { name: entry.name, path, found_in, owner });
+        }
+        Ok(found)
+    }
+
+    /// Deletes the scope's quarantined records. Foreign files, and records of unknown ownership, are kept and
+    /// reported.
+    pub(super) fn delete_quarantined(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
+        for Quarantined { name, path, found_in, owner } in self.quarantined()? {
+            match owner {
+                Some(owner) if scope.includes_tenant(&owner) => {
+                    step!("removal.aside");
+                    if self.disk.quarantine().unlink(&name).map_err(|e| e.context(&path))? {
+                        deleted.fetch_add(1, Ordering::Relaxed);
+                        self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
+                None if scope.includes_tenant(&found_in) => self.report_unproven(&path, &found_in),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the files that no removal deletes.
+    pub(in crate::store) fn leftovers(&self) -> Result<Leftovers> {
+        let mut left = Leftovers::default();
+        for file in self.quarantined()?.into_iter().filter(|file| file.owner.is_none()) {
+            *left.quarantined.entry(file.found_in.to_string()).or_default() += 1;
+        }
+        left.attached = self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed));
+        Ok(left)
+    }
+
+    /// Reports in the log and the status that a removal did not delete a file, since the file may still hold a
+    /// value.
+    fn report_unproven(&self, path: &str, tenant: &Tenant) {
+        let left = format!("{path} is left in place: it is not proven to be a record of tenant {tenant}");
+        log::warn!("{left}");
+        self.errors.note_error(left);
+    }
+
+    /// Moves a foreign file that is in a removal's way to the quarantine, and reports it.
+    pub(super) fn keep_stranger(
+        &self,
+        tenant: &Tenant,
+        dir: &Dir,
+        name: &[u8],
+        at: &str,
+        why: &str,
+    ) -> Result<()> {
+        let path = format!("{at}/{}", name.escape_ascii());
+        if self.disk.quarantine().entries()?.len() >= limits::QUARANTINED_RECORDS {
+            return Err(Error::new(
+                Kind::NotEmpty,
+                format!(
+                    "{path} is not a record of tenant {tenant} ({why}), and data/.quarantine is full: \
+                     empty it"
+                ),
+            ));
+        }
+        step!("removal.stranger");
+        let kept = format!("{tenant}.stranger.{}", self.disk.next_serial());
+        match dir.rename(name, self.disk.quarantine(), &kept, RenameHow::NoReplace) {
+            Err(e) if e.kind() == Kind::NotFound => return Ok(()),
+            done => done.map_err(|e| e.context(&path))?,
+        }
+        log::warn!(
+            "{path} is not a record of tenant {tenant} ({why}); moved to data/{}/{kept}",
+            layout::QUARANTINE
+        );
+        self.report_unproven(&format!("{}/{}/{kept}", layout::DATA, layout::QUARANTINE), tenant);
+        Ok(())
+    }
+}
