@@ -5,6 +5,8 @@
 //! killed.
 
 pub(crate) mod check;
+mod histories;
+mod linearizable;
 mod neighbours;
 mod soak;
 

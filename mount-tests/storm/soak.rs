@@ -295,3 +295,12 @@ fn a_long_run_stays_as_it_began() {
     eprintln!("{lives} restarts, {keys} keys at the end, fsck: {} records", told["records"]);
     assert_eq!((&told["clean"], &told["errors"]), (&true.into(), &0.into()), "{told}");
 }
+
+/// Takes a tenth of the soak's time.
+#[test]
+#[ignore = "takes minutes: scripts/soak"]
+fn many_histories_are_linearizable() {
+    if can_mount() {
+        super::histories::repeat_for(Duration::from_secs(6 * number_from("FENCEFS_TEST_SOAK_MINUTES", 2)));
+    }
+}
