@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from claims_api import ClaimsApi
 from host import Node, kill, mounts_below, require, run
 from kubelet import Kubelet
 from pods import Podman
@@ -44,6 +45,12 @@ def kubelet(node):
     node.start_daemon()
     node.start_driver()
     return Kubelet(node.socket)
+
+
+@pytest.fixture
+def claims_api(tmp_path):
+    with ClaimsApi(tmp_path) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

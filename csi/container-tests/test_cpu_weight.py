@@ -1,10 +1,10 @@
-"""`fencefs-csi keep-cpu-weight`, on directories that are laid out like a node's cgroups."""
+"""`fencefs-csi keep-cpu-weight` and `--daemon-cpu`, on directories that are laid out like a node's cgroups."""
 
 import subprocess
 from contextlib import contextmanager
 
 import pytest
-from host import TIMEOUT, TOOLS
+from host import TIMEOUT, TOOLS, wait_until
 
 V1 = "cpu/kubepods/burstable/pod12-ab/cpu.shares"
 V2 = "kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod12_ab.slice/cpu.weight"
@@ -48,3 +48,16 @@ def test_a_failure_is_a_warning_and_the_next_round_tries_again(tmp_path):
         assert "holds no number" in log.readline()
         write(tmp_path / V1, "2")
         assert "from 2 to 256" in log.readline()
+
+
+def test_the_driver_raises_only_the_daemons_pods_of_its_namespace(node):
+    node.start_driver("--daemon-cpu=250", "--namespace=kv", f"--node-root={node.root}")
+    wait_until(lambda: "found no pod of the namespace kv" in node.driver_log.read_text())
+    (node.root / "var/log/pods/kv_gone_9/fencefs").mkdir(parents=True)
+    weights = []
+    for uid, logs in enumerate(["kv_csi_0/driver", "kv2_other_1/fencefs", "kv_old_2/fencefs", "kv_new_3/fencefs"]):
+        weights.append(node.root / "sys/fs/cgroup" / V1.replace("12-ab", str(uid)))
+        write(weights[-1], "2")
+        (node.root / "var/log/pods" / logs).mkdir(parents=True)
+    wait_until(lambda: node.driver_log.read_text().count("raised") >= 2)
+    assert [file.read_text() for file in weights] == ["2", "2", "256", "256"]

@@ -95,7 +95,7 @@ def test_a_mount_beside_the_drive_gets_it_once_it_is_prepared(on_node):
         P=$PWD/parent; node="$D --mount-parent $P"; mkdir $P
         $CSI prepare-node $node --may-fail 2>said; grep -q 'no drive is mounted' said
         $F mount $P/drive/store $P/mnt --preset engines --no-keep-awake --require-drive $P/drive --serve-without-drive
-        $CSI prepare-node $node --device $A; $CSI prepare-node $node --device $A; [ $(grep -c " $P/drive " /proc/mounts) = 1 ]
+        $CSI prepare-node $node --device $A & $CSI prepare-node $node --device $A; wait $!; [ $(grep -c " $P/drive " /proc/mounts) = 1 ]
         timeout 60 sh -c "until $F status $P/mnt; do sleep 0.1; done" >/dev/null; [ -e $D/store/lock ]
         $F umount $P/mnt; umount $D; refuses 'no drive is mounted' prepare-node $node; [ ! -e $P/drive/store ]
         $CSI prepare-node $node --device $A; $CSI erase-node $node --device $A

@@ -1,35 +1,34 @@
 //! The Kubernetes API, as far as shared claims need it. Every call blocks its thread, and reads the current state, not a cache.
 
+use std::error::Error;
 use std::fmt::Debug;
 use std::path::Path;
-use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use k8s_openapi::api::core::v1::{Event, EventSource, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{
+    Event, EventSource, ObjectReference, PersistentVolume, PersistentVolumeClaim,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{
-    DeleteParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions, WatchEvent,
-    WatchParams,
-};
+use kube::api::{DeleteParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
 use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::runtime::watcher;
 use kube::{Api, Client, Config, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::runtime::Handle;
 use tonic::Status;
 
+use crate::connection;
 use crate::error::Result;
-use crate::objects::{BoundClaim, Name, STORAGE, Volume, name_of};
+use crate::objects::{BoundClaim, STORAGE, Volume};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The API server sends a bookmark about every minute, so a watch that is silent for this long may be cut off.
-const LONGEST_SILENCE: Duration = Duration::from_secs(10 * 60);
 const PAGE_ENTRIES: u32 = 500;
 const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 const GONE: u16 = 410;
+const TOO_MANY_REQUESTS: u16 = 429;
 
 #[derive(Clone)]
 pub(crate) struct Kubernetes {
@@ -39,17 +38,11 @@ pub(crate) struct Kubernetes {
 
 /// A kind of object that can be listed and watched.
 pub(crate) trait Object:
-    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + 'static
+    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static
 {
 }
 
-impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + 'static> Object for K {}
-
-pub(crate) struct Change<K> {
-    pub(crate) name: Name,
-    /// `None` if the object was deleted.
-    pub(crate) object: Option<K>,
-}
+impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static> Object for K {}
 
 impl Kubernetes {
     /// Without a `kubeconfig` it uses the pod's service account. `~/.kube/config` is never read: it may name another cluster.
@@ -62,7 +55,7 @@ impl Kubernetes {
                 }
                 None => Config::incluster()?,
             };
-            Ok::<_, Box<dyn std::error::Error>>(Client::try_from(config)?)
+            connection::client(config)
         };
         let client = runtime.block_on(connect).map_err(|e| {
             Status::unavailable(format!(
@@ -73,20 +66,16 @@ impl Kubernetes {
     }
 
     fn call<T>(&self, action: &str, call: impl Future<Output = kube::Result<T>>) -> Result<T> {
-        let failed = |why: String| Status::unavailable(format!("cannot {action}: {why}"));
-        self.runtime
-            .block_on(async { tokio::time::timeout(CALL_TIMEOUT, call).await })
-            .map_err(|_| failed(format!("the Kubernetes API did not answer within {CALL_TIMEOUT:?}")))?
-            .map_err(|e| failed(explain(&e)))
+        self.runtime.block_on(connection::in_time(call)).map_err(|e| failure(action, &e))
     }
 
     fn volumes(&self) -> Api<PersistentVolume> {
         Api::all(self.client.clone())
     }
 
-    /// Visits all objects of a kind, and returns the list's resource version. Only such a complete list proves
-    /// that an object is gone: a proxy can answer a single name with 404 too.
-    pub(crate) fn list<K: Object>(&self, mut visit: impl FnMut(K)) -> Result<String> {
+    /// Visits all objects of a kind. Only such a complete list proves that an object is gone: a proxy can answer
+    /// a single name with 404 too.
+    pub(crate) fn list<K: Object>(&self, mut visit: impl FnMut(K)) -> Result<()> {
         let action = format!("list the {}", K::plural(&()));
         let objects = Api::<K>::all(self.client.clone());
         let mut pages = ListParams::default().limit(PAGE_ENTRIES);
@@ -100,41 +89,28 @@ impl Kubernetes {
             }
             pages.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if pages.continue_token.is_none() {
-                return Ok(page.metadata.resource_version.unwrap_or_default());
+                return Ok(());
             }
         }
     }
 
-    /// Visits the changes since `version`, for at most `time`. Returns the version from which the next watch
-    /// goes on, or `None` if the server has forgotten those changes and a new list is needed.
-    pub(crate) fn watch<K: Object>(
-        &self,
-        mut version: String,
-        time: Duration,
-        mut visit: impl FnMut(Change<K>),
-    ) -> Result<Option<String>> {
+    /// Lists all objects of a kind, and then yields their changes for ever. The watch is renewed after `time`.
+    pub(crate) fn watch<K: Object>(&self, time: Duration) -> impl Iterator<Item = Result<watcher::Event<K>>> {
         let action = format!("watch the {}", K::plural(&()));
-        let failed = |e| Status::unavailable(format!("cannot {action}: {}", explain(&e)));
-        let options = WatchParams::default().timeout(time.as_secs() as u32);
-        let objects = Api::<K>::all(self.client.clone());
-        let mut events = pin!(self.call(&action, objects.watch(&options, &version))?);
-        loop {
-            let next = async { tokio::time::timeout(LONGEST_SILENCE, events.next()).await };
-            let Ok(Some(event)) = self.runtime.block_on(next) else { return Ok(Some(version)) };
-            match event.map_err(failed)? {
-                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                    version = object.resource_version().unwrap_or(version);
-                    visit(Change { name: name_of(&object), object: Some(object) });
-                }
-                WatchEvent::Deleted(object) => {
-                    version = object.resource_version().unwrap_or(version);
-                    visit(Change { name: name_of(&object), object: None });
-                }
-                WatchEvent::Bookmark(bookmark) => version = bookmark.metadata.resource_version,
-                WatchEvent::Error(status) if status.code == GONE => return Ok(None),
-                WatchEvent::Error(status) => return Err(failed(kube::Error::Api(status))),
+        let options = watcher::Config::default().timeout(time.as_secs() as u32).page_size(PAGE_ENTRIES);
+        let start = move || Box::pin(watcher(Api::<K>::all(self.client.clone()), options.clone()));
+        let mut events = start();
+        std::iter::from_fn(move || {
+            let mut event = self.runtime.block_on(events.next())?;
+            // It is no failure that the server has forgotten old changes. The watcher then lists again.
+            if matches!(&event, Err(watcher::Error::WatchError(status)) if status.code == GONE) {
+                event = self.runtime.block_on(events.next())?;
             }
-        }
+            if event.as_ref().is_err_and(|e| needs_new_list(e)) {
+                events = start();
+            }
+            Some(event.map_err(|e| failure(&action, &e)))
+        })
     }
 
     /// Makes a change that others may make too, and logs it. If another was first, the caller's next round sees
@@ -190,37 +166,53 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Adds an event to a claim that says why it gets no volume.
-    pub(crate) fn report_refusal(
-        &self,
-        claim: &PersistentVolumeClaim,
-        driver: &str,
-        why: &str,
-    ) -> Result<()> {
-        let (namespace, name) = name_of(claim);
+    /// Adds a warning to a claim's events.
+    pub(crate) fn warn(&self, claim: &ObjectReference, driver: &str, reason: &str, why: &str) -> Result<()> {
+        let namespace = claim.namespace.as_deref().unwrap_or_default();
+        let name = claim.name.as_deref().unwrap_or_default();
         let now = Time(Timestamp::now());
         let event = Event {
             metadata: ObjectMeta { generate_name: Some("fencefs-".into()), ..Default::default() },
-            involved_object: claim.object_ref(&()),
+            involved_object: claim.clone(),
             type_: Some("Warning".into()),
-            reason: Some("ProvisioningFailed".into()),
+            reason: Some(reason.into()),
             message: Some(why.into()),
             source: Some(EventSource { component: Some(driver.into()), host: None }),
             first_timestamp: Some(now.clone()),
             last_timestamp: Some(now),
             ..Default::default()
         };
-        let events = Api::<Event>::namespaced(self.client.clone(), &namespace);
+        let events = Api::<Event>::namespaced(self.client.clone(), namespace);
         let action = format!("add an event to the claim {namespace}/{name}");
         self.write(&action, events.create(&PostParams::default(), &event))
     }
 }
 
-/// The API's own message, or else the first cause: the errors around that say only that a connection failed.
-fn explain(error: &kube::Error) -> String {
-    let kube::Error::Api(status) = error else {
-        let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-        return causes.last().map(ToString::to_string).unwrap_or_default();
+/// A watch keeps its place if it was throttled or cut off. Any other refusal may be of that very place, and an
+/// unreadable event is a missed change.
+fn needs_new_list(error: &(dyn Error + 'static)) -> bool {
+    refusal(error).is_some_and(|status| status.code != TOO_MANY_REQUESTS)
+        || causes(error).any(|cause| cause.is::<serde_json::Error>())
+}
+
+/// Gives the API's own message, or else the first cause: the errors around that say only that a connection failed.
+fn failure(action: &str, error: &(dyn Error + 'static)) -> Status {
+    let why = match refusal(error) {
+        Some(status) => format!("{} (status {})", status.message.trim(), status.code),
+        None => causes(error).last().unwrap_or(error).to_string(),
     };
-    format!("{} (status {})", status.message.trim(), status.code)
+    Status::unavailable(format!("cannot {action}: {why}"))
+}
+
+fn refusal<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a kube::core::Status> {
+    causes(error).find_map(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
+        (Some(kube::Error::Api(status)), _) | (_, Some(watcher::Error::WatchError(status))) => {
+            Some(&**status)
+        }
+        _ => None,
+    })
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::ResourceExt;
+use kube::{Resource, ResourceExt};
 
 use crate::api::Kubernetes;
 use crate::driver::Bell;
@@ -24,7 +24,7 @@ use crate::parameters::SHARED;
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two rounds. It lets the mirrors see the writes of the last round.
 const LEAST_INTERVAL: Duration = Duration::from_secs(1);
-/// A lasting refusal is reported again after this time, since Kubernetes keeps an event for an hour.
+/// A lasting warning is reported again after this time, since Kubernetes keeps an event for an hour.
 const EVENT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Kubernetes sets this annotation once it has found no existing volume for a claim.
 const WANTS_VOLUME: &str = "volume.kubernetes.io/storage-provisioner";
@@ -41,7 +41,7 @@ pub(crate) struct Binder {
     volumes: Arc<Mirror<Volume>>,
     waiting: Arc<Mirror<PersistentVolumeClaim>>,
     bound: Arc<Mirror<BoundClaim>>,
-    /// When each refusal was reported, by the volume's name and the message.
+    /// When each warning was reported, by the claim's UID and the message.
     reported: HashMap<(String, String), Instant>,
 }
 
@@ -81,6 +81,7 @@ impl Binder {
             for volume in self.volumes.all() {
                 if volume.driver == self.driver_name {
                     results.push(self.follow_claim(&volume));
+                    results.push(self.check_topologies(&volume));
                 }
             }
             failures.log("a shared claim has to wait (retrying)", results);
@@ -92,17 +93,41 @@ impl Binder {
     fn provide(&mut self, claim: &PersistentVolumeClaim) -> Result<()> {
         let Some(class) = self.class_of(claim) else { return Ok(()) };
         let name = new_volume::name_for(claim);
-        if self.volumes.get(&(String::new(), name.clone())).is_some() {
+        if self.volumes.get(&(String::new(), name)).is_some() {
             return Ok(());
         }
         let created = new_volume::describe(claim, &class).and_then(|volume| self.api.create_volume(&volume));
         let Err(refusal) = created else { return Ok(()) };
-        let report = (name, refusal.message().to_owned());
+        self.warn(&claim.object_ref(&()), "ProvisioningFailed", refusal.message())?;
+        Err(refusal)
+    }
+
+    /// Warns of a volume that ignores its class's `allowedTopologies`, as those of a node's provisioner and of
+    /// 0.6.0 do. The volume stays as it is, since its pods may already run elsewhere.
+    fn check_topologies(&mut self, volume: &Volume) -> Result<()> {
+        let class = self.classes.get(&(String::new(), volume.class.clone()));
+        let is_confined = class.is_some_and(|class| new_volume::node_affinity(&class).is_some());
+        match &volume.claim {
+            Some(claim) if is_confined && !volume.has_node_affinity && !volume.is_released => {
+                let why = format!(
+                    "the PersistentVolume {} ignores its class's allowedTopologies: give it a nodeAffinity, \
+                     or create the claim again",
+                    volume.name
+                );
+                self.warn(claim, "TopologiesIgnored", &why)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds a warning to a claim's events, unless they have it already.
+    fn warn(&mut self, claim: &ObjectReference, reason: &str, why: &str) -> Result<()> {
+        let report = (claim.uid.clone().unwrap_or_default(), why.to_owned());
         if !self.reported.contains_key(&report) {
-            self.api.report_refusal(claim, &self.driver_name, refusal.message())?;
+            self.api.warn(claim, &self.driver_name, reason, why)?;
             self.reported.insert(report, Instant::now());
         }
-        Err(refusal)
+        Ok(())
     }
 
     /// `None` unless the claim's class is a shared class of this driver.

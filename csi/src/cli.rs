@@ -118,7 +118,7 @@ struct NodeDrive {
 const STAY_INTERVAL: Duration = Duration::from_secs(10);
 
 impl NodeDrive {
-    /// A container that exits makes its pod unready, and a rollout deletes such a pod before its mount is taken over.
+    /// A container that exits makes its pod unready, so a missing drive would stop a rollout.
     fn prepare(&self, may_fail: bool) -> Result<()> {
         let mut failures = LastingFailures::default();
         loop {
@@ -175,10 +175,20 @@ struct Serve {
     /// The chart's drive.type and drive.path. The driver notes them beside its socket, for await-erased
     #[arg(long, env = "FENCEFS_CSI_DRIVE", value_name = "TYPE:PATH")]
     drive: Option<ChartDrive>,
+    /// Keep the CPU weight of the daemon's pods at least as high as a request of MILLICORES would make it. A
+    /// failure is only logged
+    #[arg(long, env = "FENCEFS_CSI_DAEMON_CPU", value_name = "MILLICORES")]
+    daemon_cpu: Option<u64>,
+    /// The namespace of the daemon's and the driver's pods, for --daemon-cpu
+    #[arg(long, env = "FENCEFS_CSI_NAMESPACE", value_name = "NAME", default_value = "fencefs")]
+    namespace: String,
+    /// The directory below which the node's /sys/fs/cgroup and /var/log/pods are mounted, for --daemon-cpu
+    #[arg(long, value_name = "DIRECTORY", default_value = "/node")]
+    node_root: PathBuf,
 }
 
 /// The words of `FENCEFS_CSI_COMMAND` replace the arguments. The chart gives the commands that 0.5.0 lacks in
-/// this way, beside arguments with which 0.5.0 does nothing, since it cannot know an image's version.
+/// this way, beside arguments with which 0.5.0 does nothing, if it cannot tell an image's version.
 fn parse_command_line() -> CommandLine {
     match std::env::var("FENCEFS_CSI_COMMAND") {
         Ok(words) => CommandLine::parse_from(["fencefs-csi"].into_iter().chain(words.split_whitespace())),
@@ -304,6 +314,10 @@ fn start(args: Serve) -> Result<()> {
     let claims = SharedClaims::new(args.kubeconfig, runtime.handle().clone(), interval);
     let of_claims = Arc::clone(&driver);
     thread::Builder::new().name("shared".into()).spawn(move || claims.watch(&of_claims)).map_err(failed)?;
+    if let Some(millicores) = args.daemon_cpu {
+        let keep = move || cpu_weight::keep_daemons(&args.node_root, &args.namespace, millicores);
+        thread::Builder::new().name("cpu-weight".into()).spawn(keep).map_err(failed)?;
+    }
     let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
     // A call may be waiting for a hung daemon. Its caller repeats it with the next driver.
     leave_running(runtime);

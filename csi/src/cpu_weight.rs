@@ -1,8 +1,10 @@
 //! Gives the daemon's pod the CPU weight of the request that the reservation's pod makes for it.
 //!
-//! Only the pod's own cgroup changes. Its other containers are idle, so their weights do not matter. The
-//! weight of its parent, the cgroup of all Burstable pods, already counts the reservation's request.
+//! Only the pod's own cgroup changes. The weight of its parent, the cgroup of all Burstable pods, already counts
+//! the reservation's request. The driver does this work, because a second container could make the daemon's pod
+//! unready, and a rollout deletes an unready pod together with its mount.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, thread};
@@ -15,16 +17,60 @@ use crate::error::{LastingFailures, Result, os_error};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// A pod's cgroup is three levels below kubelet's cgroupRoot.
 const MAX_DEPTH: usize = 6;
+const CGROUPS: &str = "sys/fs/cgroup";
+/// kubelet makes a directory NAMESPACE_POD_UID/CONTAINER here before it starts a container.
+const POD_LOGS: &str = "var/log/pods";
+const DAEMON_CONTAINER: &str = "fencefs";
 
-/// Never returns, since a container that exits would make the daemon's pod unready.
+/// Keeps the weight of one pod, for the manifests of 0.6.0.
 pub(crate) fn keep(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
     let pod = find_pod(cgroups, pod_uid);
+    repeat(|| vec![pod.clone().and_then(|pod| raise(&pod, millicores))])
+}
+
+/// Keeps the weight of the daemon's pods, of which a rollout runs two. `node` stands for the node's root.
+pub(crate) fn keep_daemons(node: &Path, namespace: &str, millicores: u64) -> ! {
+    let mut known = HashMap::new();
+    repeat(|| match find_daemons(node, namespace, &mut known) {
+        Ok(pods) => pods.iter().map(|pod| raise(pod, millicores)).collect(),
+        Err(e) => vec![Err(e)],
+    })
+}
+
+fn repeat(mut round: impl FnMut() -> Vec<Result<()>>) -> ! {
     let mut failures = LastingFailures::default();
     loop {
-        let raised = pod.clone().and_then(|pod| raise(&pod, millicores));
-        failures.log("calls can be slow on a busy node unless you set daemon.ownRequests.cpu", [raised]);
+        failures.log("calls can be slow on a busy node unless you set daemon.ownRequests.cpu", round());
         thread::sleep(INTERVAL);
     }
+}
+
+/// Returns the cgroups of the daemon's pods. `known` keeps those of the whole namespace, by their pods' logs.
+fn find_daemons(node: &Path, namespace: &str, known: &mut HashMap<PathBuf, PathBuf>) -> Result<Vec<PathBuf>> {
+    known.retain(|_, cgroup| cgroup.exists());
+    for logs in children(&node.join(POD_LOGS)) {
+        // A pod's logs outlast its cgroup.
+        if !known.contains_key(&logs)
+            && let Some(uid) = uid_in(namespace, &logs)
+            && let Ok(cgroup) = find_pod(&node.join(CGROUPS), uid)
+        {
+            known.insert(logs, cgroup);
+        }
+    }
+    // The daemon may start later, but the driver's own pod must be there.
+    if known.is_empty() {
+        return Err(Status::not_found(format!(
+            "found no pod of the namespace {namespace} in both /{POD_LOGS} and /{CGROUPS}"
+        )));
+    }
+    let daemons = known.iter().filter(|(logs, _)| logs.join(DAEMON_CONTAINER).exists());
+    Ok(daemons.map(|(_, cgroup)| cgroup.clone()).collect())
+}
+
+/// The UID of the pod with these logs, if it is in the namespace.
+fn uid_in<'a>(namespace: &str, logs: &'a Path) -> Option<&'a str> {
+    let name_and_uid = logs.file_name()?.to_str()?.strip_prefix(namespace)?.strip_prefix('_')?;
+    name_and_uid.rsplit('_').next()
 }
 
 /// Searches by name, because /proc/self/cgroup lacks the path if the container has a cgroup namespace.
@@ -44,9 +90,9 @@ fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
     Err(Status::not_found(format!("found no cgroup of the pod {uid} in {}", cgroups.display())))
 }
 
-/// Ignores errors, since other cgroups may vanish during the search.
-fn children(cgroup: &Path) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(cgroup).into_iter().flatten().flatten();
+/// Ignores errors, since directories may vanish during the search.
+fn children(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 

@@ -1,6 +1,6 @@
 //! `fencefs-csi prepare-node` and `erase-node`: what an administrator would otherwise do by hand on each node.
 //!
-//! Both enter the mount namespace of process 1, so their container needs privileges and the host's PID namespace. Both can be repeated.
+//! Both enter the mount namespace of process 1, so their container needs privileges and the node's /proc. Both can be repeated.
 
 use std::fs::{self, File};
 use std::io;
@@ -31,6 +31,7 @@ const DAEMON_WAIT: Duration = Duration::from_secs(1);
 /// A mountpoint on the drive would go missing with it. So it can be in `mount_parent` instead, where the drive is then bound too.
 pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
     enter_node()?;
+    let _turn = mount_parent.map(wait_for_turn).transpose()?;
     let prepared = ensure_mounted(directory, devices);
     let Some(bound) = mount_parent.map(|parent| parent.join(DRIVE)) else { return prepared };
     let failed = |e| os_error(format!("cannot mount the drive at {}", bound.display()), e);
@@ -43,6 +44,15 @@ pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Optio
         return rustix::mount::mount_bind(directory, &bound).map_err(|e| failed(e.into()));
     }
     prepared
+}
+
+/// The daemon's pod and the driver's both prepare the drive, and only one may format it.
+fn wait_for_turn(mount_parent: &Path) -> Result<File> {
+    let failed = |e| os_error(format!("cannot lock {}", mount_parent.display()), e);
+    fs::create_dir_all(mount_parent).map_err(failed)?;
+    let directory = File::open(mount_parent).map_err(failed)?;
+    directory.lock().map_err(failed)?;
+    Ok(directory)
 }
 
 /// Unmounts what is at `bound`, if anything is.

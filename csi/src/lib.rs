@@ -12,13 +12,14 @@
 //! | `binder` | the PersistentVolumes of shared claims, for the whole cluster |
 //! | `shared`, `sub_paths`, `publication` | resizing and clearing shared claims; a pod's `subPath`; making a lost volume again |
 //! | `leftovers` | the stores that erasing has missed |
-//! | `drive`, `cpu_weight`, `adapters` | the commands of the chart's and the engines' helper containers |
+//! | `drive`, `cpu_weight`, `adapters` | the node's drive; the daemon's CPU weight; the engines' init container |
 //! | `mirror`, `new_volume` | watched copies of Kubernetes objects; the volume for a shared claim |
 //! | `api`, `devices` | the Kubernetes API; blank drives |
 //! | `driver`, `objects` | settings and per-volume locks; what is kept of volumes and claims |
 //! | `cache`, `capability` | tenants of the mount; supported access modes |
 //! | `bind`, `group`, `parameters` | bind mounts; a pod's `fsGroup`; volume parameters |
 //! | `control`, `mount_table`, `volume_id` | the control file; /proc/self/mountinfo; tenant names |
+//! | `connection`, `ttl` | the HTTP client for the API; the syntax of a time to live |
 //! | `error`, `messages` | gRPC statuses; the messages of the CSI specification |
 //!
 //! It serves Identity, Controller (create, delete, validate, list, capacity) and Node (publish, unpublish, statistics).
@@ -41,6 +42,7 @@ mod binder;
 mod cache;
 mod capability;
 mod cli;
+mod connection;
 mod control;
 mod controller;
 mod cpu_weight;
@@ -63,6 +65,7 @@ mod repair;
 mod server;
 mod shared;
 mod sub_paths;
+mod ttl;
 mod volume_id;
 
 pub use cli::run;

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
-use crate::api::{Change, Kubernetes, Object};
+use crate::api::{Kubernetes, Object};
 use crate::error::{LastingFailures, Result, os_error};
 use crate::objects::{BoundClaim, Name, Volume, name_of};
 
@@ -20,7 +21,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Source {
     pub(crate) api: Kubernetes,
-    /// The pause between two requests doubles up to this time, while watches fail or end early.
+    /// The pause between two requests doubles up to this time, while they fail.
     pub(crate) longest_pause: Duration,
     /// What a failure means for the user. The log gives it before the failure's cause.
     pub(crate) consequence: &'static str,
@@ -58,54 +59,49 @@ impl<T: Send + Sync + 'static> Mirror<T> {
     fn follow<K: Object>(&self, source: &Source, keep: fn(K) -> Option<T>) {
         let mut failures = LastingFailures::default();
         let mut pause = FIRST_PAUSE;
-        let mut version = None;
-        loop {
-            let began = Instant::now();
-            let listed = version.map_or_else(|| self.list(source, keep), Ok);
-            let watched = listed.and_then(|version| self.watch(source, keep, version));
-            version = watched.as_ref().ok().cloned().flatten();
-            failures.log(source.consequence, [watched.map(drop)]);
-            if began.elapsed() > source.longest_pause {
-                pause = FIRST_PAUSE;
+        let mut resumed = Instant::now();
+        let mut listed = HashMap::new();
+        for event in source.api.watch(spread(WATCH_TIME)) {
+            match event {
+                Ok(Event::Init) => listed.clear(),
+                Ok(Event::InitApply(object)) => {
+                    let name = name_of(&object);
+                    listed.extend(keep(object).map(|kept| (name, Arc::new(kept))));
+                }
+                Ok(Event::InitDone) => {
+                    *self.0.lock() = Some(std::mem::take(&mut listed));
+                    (source.on_change)();
+                }
+                Ok(Event::Apply(object)) => self.set(source, name_of(&object), keep(object)),
+                Ok(Event::Delete(object)) => self.set(source, name_of(&object), None),
+                Err(failure) => {
+                    if resumed.elapsed() > source.longest_pause {
+                        failures = LastingFailures::default();
+                        pause = FIRST_PAUSE;
+                    }
+                    failures.log(source.consequence, [Err(failure)]);
+                    thread::sleep(spread(pause));
+                    pause = (2 * pause).min(source.longest_pause);
+                    resumed = Instant::now();
+                }
             }
-            thread::sleep(spread(pause));
-            pause = (2 * pause).min(source.longest_pause);
         }
     }
 
-    /// Replaces the copy, and returns its resource version.
-    fn list<K: Object>(&self, source: &Source, keep: fn(K) -> Option<T>) -> Result<String> {
-        let mut objects = HashMap::new();
-        let version = source.api.list(|object| {
-            let name = name_of(&object);
-            objects.extend(keep(object).map(|kept| (name, Arc::new(kept))));
-        })?;
-        *self.0.lock() = Some(objects);
+    fn set(&self, source: &Source, name: Name, kept: Option<T>) {
+        match kept {
+            Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
+            None => self.0.lock().get_or_insert_default().remove(&name),
+        };
         (source.on_change)();
-        Ok(version)
-    }
-
-    /// Applies the changes of one watch. Returns what [`Kubernetes::watch`] does.
-    fn watch<K: Object>(
-        &self,
-        source: &Source,
-        keep: fn(K) -> Option<T>,
-        version: String,
-    ) -> Result<Option<String>> {
-        source.api.watch(version, spread(WATCH_TIME), |Change { name, object }| {
-            match object.and_then(keep) {
-                Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
-                None => self.0.lock().get_or_insert_default().remove(&name),
-            };
-            (source.on_change)();
-        })
     }
 }
 
 impl Mirror<BoundClaim> {
     /// `None` unless the volume and its claim are bound to each other.
     pub(crate) fn claim_of(&self, volume: &Volume) -> Option<Arc<BoundClaim>> {
-        self.get(volume.claim.as_ref()?).filter(|claim| claim.volume == volume.name)
+        let claim = volume.claim.clone()?;
+        self.get(&(claim.namespace?, claim.name?)).filter(|claim| claim.volume == volume.name)
     }
 }
 

@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
-    PersistentVolumeSpec,
+    CSIPersistentVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
+    PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec, TopologySelectorTerm,
+    VolumeNodeAffinity,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ObjectMeta;
@@ -64,12 +65,29 @@ pub(crate) fn describe(claim: &PersistentVolumeClaim, class: &StorageClass) -> R
             claim_ref: Some(claim.object_ref(&())),
             csi: Some(csi),
             mount_options: class.mount_options.clone(),
+            node_affinity: node_affinity(class),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
             storage_class_name: class.metadata.name.clone(),
             ..Default::default()
         }),
         status: None,
     })
+}
+
+/// Keeps a volume's pods within its class's `allowedTopologies`. `None` if the class allows all nodes.
+pub(crate) fn node_affinity(class: &StorageClass) -> Option<VolumeNodeAffinity> {
+    let topologies = class.allowed_topologies.as_ref().filter(|topologies| !topologies.is_empty())?;
+    let node_selector_terms = topologies.iter().map(nodes_of).collect();
+    Some(VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms }) })
+}
+
+fn nodes_of(topology: &TopologySelectorTerm) -> NodeSelectorTerm {
+    let rules = topology.match_label_expressions.iter().flatten().map(|label| NodeSelectorRequirement {
+        key: label.key.clone(),
+        operator: "In".into(),
+        values: Some(label.values.clone()),
+    });
+    NodeSelectorTerm { match_expressions: Some(rules.collect()), match_fields: None }
 }
 
 /// Fails if the claim asks for anything but an empty directory that nodes can mount.

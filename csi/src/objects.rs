@@ -1,6 +1,6 @@
 //! What the driver keeps of PersistentVolumes and claims.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt;
 
@@ -23,7 +23,9 @@ pub(crate) struct Volume {
     pub(crate) driver: String,
     pub(crate) id: VolumeId,
     pub(crate) capacity_bytes: u64,
-    pub(crate) claim: Option<Name>,
+    pub(crate) claim: Option<ObjectReference>,
+    pub(crate) class: String,
+    pub(crate) has_node_affinity: bool,
     /// Whether the volume's claim is gone.
     pub(crate) is_released: bool,
     /// Whether the reclaim policy is `Delete`.
@@ -44,7 +46,9 @@ impl Volume {
             driver: csi.driver,
             id: VolumeId::parse(&csi.volume_handle).filter(VolumeId::is_shared)?,
             capacity_bytes: bytes(spec.capacity.unwrap_or_default().get(STORAGE)),
-            claim: spec.claim_ref.and_then(|claim| claim.namespace.zip(claim.name)),
+            claim: spec.claim_ref,
+            class: spec.storage_class_name.unwrap_or_default(),
+            has_node_affinity: spec.node_affinity.is_some(),
             is_released: volume.status.is_some_and(|status| status.phase.as_deref() == Some("Released")),
             goes_with_claim: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
             waits_for: metadata.deletion_timestamp.map(|_| metadata.finalizers.unwrap_or_default()),

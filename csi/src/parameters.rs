@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use tonic::Status;
 
 use crate::error::Result;
+use crate::ttl;
 
 /// Keys that Kubernetes adds on its own.
 pub(crate) const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
@@ -90,9 +91,9 @@ impl Parameters {
     /// Checks the form of `ttl` where no daemon can be asked.
     pub(crate) fn check_ttl(&self) -> Result<()> {
         match &self.ttl {
-            Some(ttl) if !is_duration(ttl) => {
-                Err(Status::invalid_argument(format!("parameter ttl={ttl}: expected a duration such as 24h")))
-            }
+            Some(ttl) if !ttl::is_valid(ttl) => Err(Status::invalid_argument(format!(
+                "parameter ttl={ttl}: expected a duration of whole seconds, such as 24h"
+            ))),
             _ => Ok(()),
         }
     }
@@ -137,18 +138,6 @@ fn parse_ttl(text: &str) -> Parsed<String> {
     let is_word =
         (1..=32).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'.');
     is_word.then(|| text.to_owned()).ok_or("expected a duration such as 24h")
-}
-
-/// Returns whether a word is `none`, `0`, or numbers that each have one of the daemon's units, as in `1h30m`.
-fn is_duration(word: &str) -> bool {
-    const UNITS: &str = "ns us ms s sec second seconds m min minute minutes h hour hours d day days";
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    // The daemon refuses `M`, which could mean months.
-    let is_unit = |unit: &str| unit != "M" && UNITS.split(' ').any(|known| known.eq_ignore_ascii_case(unit));
-    let has_units = word.starts_with(is_numeric)
-        && !word.ends_with(is_numeric)
-        && word.split(is_numeric).filter(|unit| !unit.is_empty()).all(is_unit);
-    has_units || word == "0" || word.eq_ignore_ascii_case("none")
 }
 
 /// A positive quantity as Kubernetes reads it: `Gi` counts in 1024, `G` in 1000. `GiB` and `GB` mean the same.
