@@ -51,8 +51,10 @@ struct Endpoint {
 
 #[derive(Debug, Default)]
 struct ClientState {
-    /// The endpoint that answered last.
+    /// The endpoint that is asked first.
     current: usize,
+    /// The endpoint that answered last, or else the first one.
+    answered: usize,
     token: Option<Arc<str>>,
     /// Since when none answers.
     silent_since: Option<Instant>,
@@ -112,7 +114,12 @@ impl Client {
                     Ok(answer) => {
                         let mut state = self.state.lock();
                         (state.current, state.silent_since) = (n, None);
+                        let earlier = std::mem::replace(&mut state.answered, n);
                         drop(state);
+                        if earlier != n {
+                            let lost = &self.endpoints[earlier].name;
+                            log::warn!("etcd at {lost} does not serve, so {} is used", endpoint.name);
+                        }
                         return serde_json::from_value(answer).map_err(|e| garbled(endpoint, e));
                     }
                     Err(Attempt::Final(Failure::Auth { .. })) if may_renew && self.renew_access() => {
@@ -193,6 +200,8 @@ impl Client {
 
     /// Has the endpoint that answered last tell what happens, a line each time, until it does not, or for as long as is
     /// good. Nothing is repeated: what a stream says is no more than a reason to ask.
+    ///
+    /// An idle stream looks like a dead one, so it ends after [`limits::ETCD_WATCH`]. The polls notice a dead member sooner.
     pub(super) fn follow(&self, path: &str, body: &impl Serialize, heard: &dyn Fn()) -> Result<(), Failure> {
         let body = serde_json::to_vec(body).expect("plain fields have a text");
         let (endpoint, token) = {
