@@ -109,7 +109,10 @@ pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
         limit.source.display()
     );
     if keys > keys_that_fit {
-        return problem(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"));
+        return problem(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"))
+            .in_pod(
+                "raise the chart's daemon.resources.limits.memory, which replaces a LimitRange's default, or lower drive.size",
+            );
     }
     ok(message)
 }
