@@ -108,7 +108,8 @@ def wait_for_daemon_sets():
     nodes, count = len(get("nodes", "-l", "fencefs=yes")["items"]), 0
     for name in kubectl("-n", "fencefs", "get", "daemonsets,deployments", "-o", "name").split():
         kubectl("-n", "fencefs", "rollout", "status", name, WAIT)
-        count += nodes if name.startswith("daemonset") else 1
+        if "fencefs-erase" not in name:
+            count += nodes if name.startswith("daemonset") else 1
 
     def are_ready():
         pods = get("-n", "fencefs", "pods")["items"]

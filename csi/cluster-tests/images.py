@@ -12,6 +12,7 @@ from pods import Podman, pod_spec
 
 RELEASE = Path(os.environ["FENCEFS_TEST_RELEASE"])
 CHART_RELEASE = Path(os.environ["FENCEFS_TEST_CHART_RELEASE"])
+LAST_RELEASE = Path(os.environ["FENCEFS_TEST_LAST_RELEASE"])
 OLD_TAG = "mirrored"
 # Each image's program, and its option of scripts/image.
 BUILDS = {"fencefs": ["fencefs"], "fencefs-csi": ["fencefs-csi", "--csi"], "fencefs-adapters": ["fencefs-csi", "--adapters"]}
@@ -43,10 +44,10 @@ def load_release():
         cluster("image", f"{program}:0.4.0", RELEASE / program)
 
 
-def load_chart_release():
-    """The images of 0.5.0, under a tag that does not tell their version."""
+def load_programs(release, tag):
+    """The images of an earlier release, under a tag that does not tell their version."""
     for program in ("fencefs", "fencefs-csi"):
-        cluster("image", f"{REGISTRY}/{program}:{OLD_TAG}", CHART_RELEASE / program)
+        cluster("image", f"{REGISTRY}/{program}:{tag}", release / program)
 
 
 def load_vllm():

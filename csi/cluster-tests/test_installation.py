@@ -47,7 +47,7 @@ def device(tmp_path):
 
 
 def wait_for_refusal(words):
-    eventually(lambda: words in kubectl("-n", "fencefs", "logs", "-l", "app=fencefs", "-c", "drive"))
+    eventually(lambda: words in kubectl("-n", "fencefs", "logs", "-l", "app=fencefs-csi", "-c", "drive"))
 
 
 def start_client_without_drive():

@@ -31,7 +31,7 @@ from cluster import (
     wait_for_daemon_sets,
 )
 from host import run
-from images import CHART_RELEASE, OLD_TAG, load_chart_release, load_own, load_sidecars
+from images import CHART_RELEASE, OLD_TAG, load_own, load_programs, load_sidecars
 from load import assert_advances, assert_keeps_volumes, writer
 
 UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30, "m": 1, "": 1000}
@@ -62,7 +62,7 @@ def engine(node):
 
 def fill_cluster_of_0_5_0(program="helm"):
     """Installs 0.5.0 with a label of the user's own, as its manual advises, and starts an engine on each node."""
-    load_chart_release()
+    load_programs(CHART_RELEASE, OLD_TAG)
     kubectl("label", "nodes", *NODES, "fencefs=yes", "pool=gpu")
     values = f"image.registry={REGISTRY},image.tag={OLD_TAG},sidecars.registry={REGISTRY},nodeSelector.pool=gpu,nodeSelector.fencefs=null"
     options = ["--create-namespace", f"--set={values}", "--set=driver.extraArgs={--claim-check-interval=3}"]
@@ -129,15 +129,17 @@ def test_helm_3_upgrades_the_chart_then_the_images_and_returns_to_0_5_0():
     assert reservations() == before
     assert_daemon_keeps_reserved_weight("node1")
     assert {"--max-wait=1s", "--min-free-inodes=10%", "--metrics-listen=[::]:9469"} <= set(status()["options"])
+    # As the manual says.
+    kubectl("-n", "fencefs", "delete", "daemonset", "fencefs-reservation", "--cascade=foreground", WAIT)
     replace_daemons("rollback", "fencefs", "1", program=HELM_3)
     upgrade(TODAYS_IMAGES)
     assert_engines_outlast_rollout()
     uninstall()
 
 
-def test_a_dead_node_stops_no_rollout():
+def test_a_dead_node_stops_no_rollout_that_allows_for_it():
     kubectl("label", "nodes", *NODES, "fencefs=yes")
-    install()
+    install("--set=rollout.drivers=2")
     cluster("stop", "node2")
     try:
         eventually(lambda: not any(map(is_ready, pods_on("node2"))))

@@ -19,9 +19,19 @@ INODES = "--options=x-fencefs.min-free-inodes"
 MONITORING = "monitoring.podMonitor=true,monitoring.alerts=true,monitoring.dashboard=true,monitoring.labels.release=mine"
 
 
-def render(values, chart=CHART):
+def render_all(values, chart=CHART):
     command = ["helm", "template", "fencefs", chart, "--namespace=fencefs", f"--set={values}"]
     return by_name(yaml.safe_load_all(run(*command, env=os.environ | {"KUBECONFIG": os.devnull})))
+
+
+def render(values, chart=CHART):
+    """Leaves out the DaemonSets that select no node."""
+    return {name: found for name, found in render_all(values, chart).items() if "csi.fencefs/no-node" not in json.dumps(found)}
+
+
+def containers_of(rendered):
+    pods = [found["spec"]["template"]["spec"] for (kind, _), found in rendered.items() if kind in ("DaemonSet", "Deployment")]
+    return {container["name"]: container for pod in pods for container in pod.get("initContainers", []) + pod["containers"]}
 
 
 def by_name(found):
@@ -36,7 +46,14 @@ def test_the_manifests_are_what_the_chart_renders():
     manifests = by_name(found for name in objects("kustomization.yaml")[0]["resources"] for found in objects(name))
     # Helm keeps its release in the namespace, so that must exist first.
     del manifests["Namespace", "fencefs"]
-    assert render("drive.type=manual") == manifests
+    of_helm = {"helm.sh/chart", "app.kubernetes.io/instance", "app.kubernetes.io/managed-by", "app.kubernetes.io/version"}
+    rendered = render("drive.type=manual")
+    for found in rendered.values():
+        for label in of_helm:
+            del found["metadata"]["labels"][label]
+        if pod := found.get("spec", {}).get("template"):
+            del pod["metadata"]["labels"]["app.kubernetes.io/instance"]
+    assert rendered == manifests
 
 
 @pytest.mark.parametrize(
@@ -59,10 +76,11 @@ def test_each_kind_of_drive_gets_its_path_sizes_and_preparation(values, path, si
         assert pod["containers"][0]["image"].startswith("mine:5000/team/fencefs") and pod["imagePullSecrets"] == [{"name": "pull"}]
     assert [word for word in daemon["containers"][0]["args"] if word.startswith(("--size", "--min-free", INODES))] == sizes
     drive = [path] if prepared is None else [*prepared, f"--mount-parent={parent}", path]
-    preparing = [container["args"] for container in daemon.get("initContainers", []) + daemon["containers"][1:-1]]
+    preparing = [container["args"] for container in daemon["initContainers"][1:] + driver["containers"][3:]]
+    assert len(daemon["containers"]) == 1, "only the daemon may decide whether its pod is ready"
     assert preparing == ([] if prepared is None else [["prepare-node", option, *drive] for option in ("--may-fail", "--stay")])
     assert ("--serve-without-drive" in daemon["containers"][0]["args"]) == (prepared is not None)
-    assert [name for _, name in erasing] == ["fencefs", "critical-pods", "fencefs-erase", "fencefs-erase-check"]
+    assert [name for _, name in erasing] == ["fencefs", "fencefs-reservation", "critical-pods", "fencefs-erase", "fencefs-erase-check"]
     assert pod_of(erasing, "fencefs-erase")["initContainers"][0]["args"] == ["erase-node", *drive]
     assert ("/var/lib/kubelet" in json.dumps(driver)) == ("kubeletDir" not in values)
 
@@ -75,9 +93,10 @@ def test_monitoring_has_the_shipped_alerts_and_dashboard():
     assert rule["spec"] == yaml.safe_load((TOP / "packaging/prometheus/alerts.yaml").read_text())
     assert board["data"]["fencefs.json"] == (TOP / "packaging/grafana/fencefs.json").read_text()
     labels = [found["metadata"]["labels"] for found in (monitor, rule, board)]
-    assert labels == [{"release": "mine"}] * 2 + [{"release": "mine", "grafana_dashboard": "1"}]
+    assert [(found["release"], found.get("grafana_dashboard")) for found in labels] == [("mine", None), ("mine", None), ("mine", "1")]
     daemon = rendered["DaemonSet", "fencefs"]["spec"]["template"]
-    assert monitor["spec"]["selector"]["matchLabels"] == daemon["metadata"]["labels"] == {monitor["spec"]["jobLabel"]: "fencefs"}
+    assert monitor["spec"]["selector"]["matchLabels"] == {monitor["spec"]["jobLabel"]: "fencefs"}
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= daemon["metadata"]["labels"].items()
     assert monitor["spec"]["podMetricsEndpoints"][0]["port"] == daemon["spec"]["containers"][0]["ports"][0]["name"]
 
 
@@ -106,13 +125,54 @@ def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
     assert render(MONITORING, copy) == render(MONITORING)
 
 
+def test_the_defaults_of_0_6_0_give_way_unless_they_are_chosen():
+    old = "rollout.drivers=100,reservation.priorityClassName=fencefs"
+    assert render(f"{old},defaultsVersion=null") == render("erase=false")
+    for values, at_once in ((old, 100), ("rollout.drivers=7,defaultsVersion=null", 7)):
+        assert render(values)["DaemonSet", "fencefs-csi"]["spec"]["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": at_once}
+
+
+def test_each_rollout_stops_early():
+    workloads = {name: found["spec"] for (kind, name), found in render("erase=false").items() if kind in ("DaemonSet", "Deployment")}
+    assert [name for name, spec in workloads.items() if "minReadySeconds" not in spec] == ["fencefs"]
+    assert all(spec["selector"] == {"matchLabels": {"app": name}} for name, spec in workloads.items())
+    assert {name: (spec.get("strategy") or spec["updateStrategy"])["rollingUpdate"] for name, spec in workloads.items()} == {
+        "fencefs": {"maxSurge": "10%", "maxUnavailable": 0},
+        "fencefs-csi": {"maxUnavailable": "10%"},
+        "fencefs-reservation": {"maxUnavailable": "10%"},
+        "fencefs-binder": {"maxSurge": 1, "maxUnavailable": 0},
+    }
+
+
+@pytest.mark.parametrize(("erase", "names"), [("false", ["fencefs-erase", "fencefs-erase-check"]), ("true", ["fencefs", "fencefs-csi"])])
+def test_manifests_stop_the_daemon_sets_that_erase_leaves_out(erase, names):
+    rendered = render_all(f"erase={erase}")
+    for name in names:
+        validate(rendered["DaemonSet", name], "1.34", strict=True)
+        assert pod_of(rendered, name)["nodeSelector"] == {"csi.fencefs/no-node": "true"}
+
+
+def test_every_container_takes_resources_and_a_pull_policy_and_shows_its_command():
+    limits = [f"{part}.resources.limits.cpu=3" for part in ("daemon", "driver", "sidecars", "binder", "helpers")]
+    values = ",".join([*limits, "reservation.resources.limits.memory=5Gi,drive.type=mounted,image.pullPolicy=Never"])
+    containers = containers_of(render(values) | render(f"{values},erase=true"))
+    assert all(found["resources"]["limits"]["cpu"] == 3 and found["imagePullPolicy"] == "Never" for found in containers.values())
+    assert containers["reservation"]["resources"]["limits"]["memory"] == "5Gi"
+    assert "FENCEFS_CSI_COMMAND" not in json.dumps(containers)
+    assert [containers[name]["args"][0] for name in ("binder", "reservation", "check")] == ["bind-claims", "idle", "await-erased"]
+
+
 def test_the_wait_and_the_inodes_can_be_left_unbounded():
     arguments = pod_of(render("daemon.maxWait=none,drive.minFreeInodes=0%"), "fencefs")["containers"][0]["args"]
     assert not re.search("max-wait|min-free-inodes", str(arguments))
 
 
-def test_a_tag_changes_only_the_images():
-    assert str(render("image.tag=mine")).replace(":mine", ":0.5.0") == str(render("image.tag=0.5.0"))
+@pytest.mark.parametrize("value", ["tag=mine", "tag=0.5.0", "tag=99.0.0", "driverDigest=sha256:" + "0" * 64])
+def test_an_image_that_may_be_of_0_5_0_gets_arguments_that_it_knows(value):
+    containers = containers_of(render(f"image.{value}") | render(f"image.{value},erase=true"))
+    assert containers["check"]["args"] == ["--version"]
+    for name, command in (("binder", "bind-claims"), ("reservation", "idle")):
+        assert "--mount=/unused" in containers[name]["args"] and containers[name]["env"][0]["value"] == command
 
 
 def test_a_request_may_equal_its_limit_in_another_unit():
@@ -138,20 +198,30 @@ def test_no_pod_that_may_preempt_requests_anything():
     assert pod_of(rendered, "fencefs")["containers"][0]["resources"]["limits"] == {"memory": "8Gi"}
     reservation = pod_of(rendered, "fencefs-reservation")
     assert reservation["containers"][0]["resources"]["requests"] == {"cpu": "250m", "memory": "4Gi"}
-    assert rendered["PriorityClass", reservation["priorityClassName"]]["preemptionPolicy"] == "Never"
+    priority = rendered["PriorityClass", reservation["priorityClassName"]]
+    assert priority["preemptionPolicy"] == "Never" and priority["value"] == 10**9
 
 
 def test_a_limit_without_a_request_is_reserved():
     values = ["requests.memory=null", "requests.cpu=0", "limits.memory=8Gi", "limits.cpu=2"]
     rendered = render(",".join(f"daemon.resources.{value}" for value in values))
-    assert pod_of(rendered, "fencefs-reservation")["containers"][0]["resources"] == {"requests": {"cpu": 0, "memory": "8Gi"}}
+    assert pod_of(rendered, "fencefs-reservation")["containers"][0]["resources"]["requests"] == {"cpu": 0, "memory": "8Gi"}
 
 
-@pytest.mark.parametrize(("value", "millicores"), [("requests.cpu=0.7", ["700"]), ("limits.cpu=2", ["2000"]), ("requests.cpu=0m", [])])
+@pytest.mark.parametrize(
+    ("value", "millicores"),
+    [
+        ("resources.requests.cpu=0.7", ["700"]),
+        ("resources.limits.cpu=2,daemon.ownRequests.cpu=0m", ["2000"]),
+        ("resources.requests.cpu=0m", []),
+        ("resources.requests.cpu=1,daemon.ownRequests.cpu=250m", []),
+    ],
+)
 def test_the_daemons_pod_is_burstable_and_gets_the_reserved_weight(value, millicores):
-    _, *helpers = pod_of(render(f"daemon.resources.requests.cpu=null,daemon.resources.{value}"), "fencefs")["containers"]
-    assert [helper["env"][-1]["value"].split()[-1] for helper in helpers] == millicores
-    assert all(helper["resources"]["limits"]["memory"] for helper in helpers)
+    containers = containers_of(render(f"daemon.resources.requests.cpu=null,daemon.{value}"))
+    assert [found["value"] for found in containers["driver"]["env"] if found["name"] == "FENCEFS_CSI_DAEMON_CPU"] == millicores
+    assert containers["cpu-weight"]["resources"]["limits"]["memory"] if millicores else "cpu-weight" not in containers
+    assert containers["reservation"]["resources"]["limits"] == {"memory": "4Gi"}
 
 
 def test_an_unused_monitoring_label_may_have_any_name():
@@ -178,8 +248,8 @@ def test_the_usual_values_reach_the_pods():
         assert pod["priorityClassName"] == "mine" and pod["securityContext"] == {"seLinuxOptions": {"type": "spc_t"}}
         assert at_once in rendered["DaemonSet", name]["spec"]["updateStrategy"]["rollingUpdate"].values()
         containers += pod["containers"]
-    assert [container["image"].partition("@")[2] for container in containers] == [digests[0], digests[1], *digests[1:]]
-    assert [container["resources"]["requests"]["cpu"] for container in containers] == [2, "0", "0", 3, 3]
+    assert [container["image"].partition("@")[2] for container in containers] == digests
+    assert [container["resources"]["requests"]["cpu"] for container in containers] == [2, "0", 3, 3]
 
 
 @pytest.mark.parametrize(
@@ -190,6 +260,9 @@ def test_the_usual_values_reach_the_pods():
         "daemon.ownRequests.memroy=1Gi",
         "binder.resources.limits.cpus=1",
         "drive.minFreeInodes=100%",
+        "image.pullPolicy=always",
+        "helpers.resources.limits.cpus=1",
+        "reservation.resources.limits.memory=1Gi",
         "rollout.daemons=0",
         "rollout.drivers=150%",
         "image.daemonDigest=abc",

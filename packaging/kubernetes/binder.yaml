@@ -4,11 +4,13 @@ kind: ServiceAccount
 metadata:
   name: fencefs-binder
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: fencefs-binder
+  labels: {app.kubernetes.io/name: fencefs}
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -30,6 +32,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: fencefs-binder
+  labels: {app.kubernetes.io/name: fencefs}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-binder}
 subjects:
   - {kind: ServiceAccount, name: fencefs-binder, namespace: fencefs}
@@ -40,16 +43,21 @@ kind: Deployment
 metadata:
   name: fencefs-binder
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 spec:
   selector:
     matchLabels:
       app: fencefs-binder
+  # A pod that crashes soon after its start must stop the rollout.
+  minReadySeconds: 10
   strategy:
-    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
       labels:
         app: fencefs-binder
+        app.kubernetes.io/name: fencefs
+        app.kubernetes.io/component: binder
     spec:
       nodeSelector: {kubernetes.io/os: linux}
       # A pod that tolerates every taint would stay on a dead node.
@@ -69,9 +77,7 @@ spec:
       containers:
         - name: binder
           image: fencefs-csi:0.6.0
-          # The variable replaces these arguments, with which an image of 0.5.0 does nothing.
-          args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
-          env: [{name: FENCEFS_CSI_COMMAND, value: bind-claims}]
+          args: [bind-claims]
           resources: {requests: {cpu: "0", memory: "0"}}
           securityContext:
             runAsUser: 65534

@@ -5,6 +5,7 @@ apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: csi.fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 spec:
   attachRequired: false
   # Tells the driver which volumes are inline.
@@ -17,6 +18,7 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 provisioner: csi.fencefs
 # A volume is created on the node of its first pod.
 volumeBindingMode: WaitForFirstConsumer
@@ -27,6 +29,7 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: fencefs-shared
+  labels: {app.kubernetes.io/name: fencefs}
 provisioner: csi.fencefs
 parameters:
   shared: "true"
@@ -40,12 +43,14 @@ kind: ServiceAccount
 metadata:
   name: fencefs-csi
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 ---
 # Both roles are for the provisioner. The driver reads the volumes and claims of the shared class, and records their new sizes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: fencefs-csi
+  labels: {app.kubernetes.io/name: fencefs}
 rules:
   - apiGroups: [""]
     resources: [nodes, persistentvolumes, persistentvolumeclaims]
@@ -71,6 +76,7 @@ kind: Role
 metadata:
   name: fencefs-csi
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 rules:
   - apiGroups: [storage.k8s.io]
     resources: [csistoragecapacities]
@@ -83,6 +89,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: fencefs-csi
+  labels: {app.kubernetes.io/name: fencefs}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-csi}
 subjects:
   - {kind: ServiceAccount, name: fencefs-csi, namespace: fencefs}
@@ -92,6 +99,7 @@ kind: RoleBinding
 metadata:
   name: fencefs-csi
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: fencefs-csi}
 subjects:
   - {kind: ServiceAccount, name: fencefs-csi, namespace: fencefs}
@@ -101,18 +109,25 @@ kind: DaemonSet
 metadata:
   name: fencefs-csi
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 spec:
   selector:
     matchLabels:
       app: fencefs-csi
+  # A pod that crashes soon after its start must stop the rollout.
+  minReadySeconds: 10
   updateStrategy:
     rollingUpdate:
       # Dead nodes count against this number.
-      maxUnavailable: 100
+      maxUnavailable: 10%
   template:
     metadata:
       labels:
         app: fencefs-csi
+        app.kubernetes.io/name: fencefs
+        app.kubernetes.io/component: csi
+      annotations:
+        cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
     spec:
       nodeSelector:
         fencefs: "yes"
@@ -130,6 +145,9 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: FENCEFS_CSI_DRIVE, value: "manual:/var/lib/fencefs"}
+            # The driver gives the daemon's pod the CPU weight of the reservation's request.
+            - {name: FENCEFS_CSI_DAEMON_CPU, value: "250"}
+            - {name: FENCEFS_CSI_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           resources:
             requests: {cpu: "0", memory: "0"}
           securityContext:
@@ -139,6 +157,8 @@ spec:
             - {name: socket, mountPath: /csi}
             - {name: fencefs, mountPath: /srv/fencefs, mountPropagation: HostToContainer}
             - {name: pods, mountPath: /var/lib/kubelet/pods, mountPropagation: Bidirectional}
+            - {name: cgroups, mountPath: /node/sys/fs/cgroup}
+            - {name: pod-logs, mountPath: /node/var/log/pods, readOnly: true}
         - name: registrar
           image: csi-node-driver-registrar:v2.14.0
           args:
@@ -175,3 +195,6 @@ spec:
         - {name: registration, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
         - {name: pods, hostPath: {path: /var/lib/kubelet/pods, type: Directory}}
         - {name: fencefs, hostPath: {path: /var/lib/fencefs, type: Directory}}
+        - {name: cgroups, hostPath: {path: /sys/fs/cgroup}}
+        # The names of its directories tell which pods are the daemon's.
+        - {name: pod-logs, hostPath: {path: /var/log/pods, type: DirectoryOrCreate}}

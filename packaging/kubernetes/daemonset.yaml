@@ -8,30 +8,31 @@ metadata:
   labels:
     pod-security.kubernetes.io/enforce: privileged
 ---
-# GKE admits pods of this priority class only in a namespace whose quota names it.
+# GKE admits pods of these priority classes only in a namespace whose quota names them.
 apiVersion: v1
 kind: ResourceQuota
 metadata:
   name: critical-pods
   namespace: fencefs
+  labels: {app.kubernetes.io/name: fencefs}
 spec:
   hard:
     pods: "100000"
   scopeSelector:
     matchExpressions:
-      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: fencefs
   namespace: fencefs
-  labels:
-    app: fencefs
+  labels: {app: fencefs, app.kubernetes.io/name: fencefs}
 spec:
   selector:
     matchLabels:
       app: fencefs
+  # Set no minReadySeconds. With maxSurge, Kubernetes can miss that this time has passed, and the rollout hangs.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -42,9 +43,12 @@ spec:
     metadata:
       labels:
         app: fencefs
+        app.kubernetes.io/name: fencefs
+        app.kubernetes.io/component: daemon
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9469"
+        cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
     spec:
       nodeSelector:
         fencefs: "yes"
@@ -57,6 +61,21 @@ spec:
       terminationGracePeriodSeconds: 600
       # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
       hostPID: true
+      initContainers:
+        # Does nothing, but its limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
+        - name: cpu-weight
+          image: fencefs-csi:0.6.0
+          args: [--version]
+          resources:
+            requests: {cpu: "0", memory: "0"}
+            limits: {memory: 128Mi}
+          securityContext:
+            runAsUser: 65534
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+      # A second container could make this pod unready, and a rollout deletes an unready pod together with its mount.
       containers:
         - name: fencefs
           image: fencefs:0.6.0
@@ -87,6 +106,7 @@ spec:
             privileged: true
           # No limits: every pod's open() waits for this daemon, and its memory grows with the number of keys.
           # reservation.yaml makes the requests. Here they would let an upgrade's second pod preempt an engine.
+          # The driver keeps this pod's CPU weight, so without csi-driver.yaml, request 250m here.
           resources:
             requests: {cpu: "0", memory: "0"}
           ports:
@@ -119,20 +139,6 @@ spec:
             - name: drive
               mountPath: /drive
               readOnly: true
-        # Gives this pod the CPU weight of the 250m that reservation.yaml requests.
-        - name: cpu-weight
-          image: fencefs-csi:0.6.0
-          # Version 0.5.0 ignores FENCEFS_CSI_COMMAND, and idles with these arguments.
-          args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
-          env:
-            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
-            - {name: FENCEFS_CSI_COMMAND, value: "keep-cpu-weight /proc/1/root/sys/fs/cgroup $(POD_UID) 250"}
-          # The limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
-          resources:
-            requests: {cpu: "0", memory: "0"}
-            limits: {memory: 128Mi}
-          securityContext:
-            privileged: true
       volumes:
         - name: fuse
           hostPath:

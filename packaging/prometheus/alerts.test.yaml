@@ -79,3 +79,28 @@ tests:
         exp_samples:
           - {labels: '{alertname="FencefsNeverWritten",tenant="never"}', value: 1}
           - {labels: '{alertname="FencefsNeverWritten",tenant="no-longer"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="stuck",daemonset="fencefs"}', values: 30x20}
+      - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="stuck",daemonset="fencefs"}', values: 0x20}
+      - {series: 'kube_daemonset_status_number_unavailable{namespace="stuck",daemonset="fencefs"}', values: 0x20}
+      - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="last-node",daemonset="fencefs-csi"}', values: 30x20}
+      - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="last-node",daemonset="fencefs-csi"}', values: 30x20}
+      - {series: 'kube_daemonset_status_number_unavailable{namespace="last-node",daemonset="fencefs-csi"}', values: 1x20}
+      - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="advancing",daemonset="fencefs-csi"}', values: 30x20}
+      - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="advancing",daemonset="fencefs-csi"}', values: 0+1x20}
+      - {series: 'kube_daemonset_status_number_unavailable{namespace="advancing",daemonset="fencefs-csi"}', values: 3x20}
+      - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="done",daemonset="fencefs"}', values: 30x20}
+      - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="done",daemonset="fencefs"}', values: 30x20}
+      - {series: 'kube_daemonset_status_number_unavailable{namespace="done",daemonset="fencefs"}', values: 0x20}
+      - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="foreign",daemonset="other"}', values: 30x20}
+      - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="foreign",daemonset="other"}', values: 0x20}
+      - {series: 'kube_daemonset_status_number_unavailable{namespace="foreign",daemonset="other"}', values: 1x20}
+      - {series: 'kube_deployment_status_replicas_unavailable{namespace="binder",deployment="fencefs-binder"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="FencefsRolloutStuck",namespace="stuck"}', value: 1}
+          - {labels: '{alertname="FencefsRolloutStuck",namespace="last-node"}', value: 1}
+          - {labels: '{alertname="FencefsRolloutStuck",namespace="binder"}', value: 1}

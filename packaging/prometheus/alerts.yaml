@@ -141,3 +141,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not use the passthrough that its kernel offers, so reads and writes are slower"
           action: "it needs root; mount with --passthrough on to be told why not"
+      - alert: FencefsRolloutStuck
+        # The metrics are those of kube-state-metrics. A rollout that still advances raises no alert.
+        expr: >-
+          (kube_daemonset_status_updated_number_scheduled{daemonset=~"fencefs(-csi|-reservation)?"} < kube_daemonset_status_desired_number_scheduled
+          or kube_daemonset_status_number_unavailable{daemonset=~"fencefs(-csi|-reservation)?"} > 0)
+          and changes(kube_daemonset_status_updated_number_scheduled[5m]) == 0
+          or kube_deployment_status_replicas_unavailable{deployment="fencefs-binder"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the rollout of {{ $labels.daemonset }}{{ $labels.deployment }} is stuck, or one of its pods stays unready"
+          action: "kubectl get pods -n {{ $labels.namespace }} -o wide shows the pod; after an upgrade, run helm rollback now, since a node can lose its mount meanwhile"

@@ -9,6 +9,8 @@ image:
   daemonDigest: ""
   # The digest of the image fencefs-csi.
   driverDigest: ""
+  # The pull policy of all containers. By default, Kubernetes takes IfNotPresent, or Always for the tag `latest`.
+  pullPolicy: ""
   # The names of the Secrets for pulling the images. They must be in the namespace of the Helm release.
   pullSecrets: []
 
@@ -54,9 +56,9 @@ sharedOnly: false
 rollout:
   # How many nodes update their daemon at once, as a number or a percentage. Dead nodes do not count.
   daemons: 10%
-  # How many nodes update their driver at once, as a number or a percentage.
-  # Dead nodes count against it, so it must exceed their number.
-  drivers: 100
+  # How many nodes update their driver and their reservation at once, as a number or a percentage.
+  # After a bad upgrade, no pod can start on that many nodes. Dead nodes count against it.
+  drivers: 10%
 
 drive:
   # The type says which disk holds the store on each node.
@@ -90,7 +92,7 @@ daemon:
   # There are no limits, because every pod that opens a cached file waits for the daemon.
   resources:
     requests: {cpu: 250m, memory: 4Gi}
-  # Requests of the daemon's own pod. Set `cpu` only if the container cpu-weight warns.
+  # Requests of the daemon's own pod. With `cpu`, kubelet alone sets the pod's CPU weight, and there is no cpu-weight.
   # An upgrade preempts another pod on each node that has less than these requests left.
   ownRequests: {}
   # How long calls wait while the store is being opened, after a crash or in an upgrade (--max-wait).
@@ -100,10 +102,17 @@ daemon:
   extraArgs: []
 
 reservation:
-  # The priority class of the pod that makes the daemon's requests. The chart's class has the priority 0, and
-  # preempts nobody. If your engines have a higher priority, name a class of that priority with
-  # `preemptionPolicy: Never`, or they can take the daemon's memory.
-  priorityClassName: fencefs
+  # The priority class of the pod that makes the daemon's requests.
+  # With the chart's class, it preempts nobody, and only critical pods preempt it.
+  priorityClassName: fencefs-reservation
+  # The `limits` of that pod, whose requests are those of daemon.resources. By default, its memory limit is its
+  # request, and it has the daemon's CPU limit if that is above the request.
+  resources: {}
+
+helpers:
+  # The resources of the containers cpu-weight, prepare and drive, and of those that erase.
+  # With requests, a new pod can preempt another pod on a full node.
+  resources: {}
 
 driver:
   # The CSI driver's resources. With requests, a new driver pod can preempt another pod on a full node.
@@ -145,3 +154,7 @@ monitoring:
 # If erase is true, the chart stops fencefs, deletes the store on every selected node, and makes the devices blank.
 # Set it with `helm upgrade` before `helm uninstall`, which by itself leaves the stores on the nodes.
 erase: false
+
+# Leave this as it is. Values that `--reuse-values` has kept from 0.6.0 lack it. The chart then replaces that
+# version's defaults, `rollout.drivers: 100` and `reservation.priorityClassName: fencefs`, with today's.
+defaultsVersion: 2

@@ -3,6 +3,30 @@
 0.5.0 lacks has its default in the templates too, and any optional value may be null.
 */}}
 
+{{/* Not empty if Helm can query the cluster. Otherwise a lookup finds not even a built-in class. */}}
+{{- define "fencefs.hasCluster" -}}
+{{ if lookup "scheduling.k8s.io/v1" "PriorityClass" "" "system-node-critical" }}yes{{ end }}
+{{- end }}
+
+{{/* A value whose default has changed, from a list of the root context, the value, 0.6.0's default and today's. */}}
+{{- define "fencefs.renewed" -}}
+{{- $isOldDefault := and (not (index . 0).Values.defaultsVersion) (eq (toString (index . 1)) (index . 2)) -}}
+{{ ternary "" (index . 1) $isOldDefault | default (index . 3) }}
+{{- end }}
+
+{{- define "fencefs.driversAtOnce" -}}
+{{ include "fencefs.renewed" (list . (.Values.rollout).drivers "100" "10%") }}
+{{- end }}
+
+{{- define "fencefs.reservationClass" -}}
+{{ include "fencefs.renewed" (list . (.Values.reservation).priorityClassName "fencefs" "fencefs-reservation") }}
+{{- end }}
+
+{{- define "fencefs.minReady" -}}
+# A pod that crashes soon after its start must stop the rollout.
+minReadySeconds: 10
+{{- end }}
+
 {{/* A map without its null entries, as JSON. */}}
 {{- define "fencefs.withoutNulls" -}}
 {{- $kept := dict }}
@@ -20,16 +44,24 @@
 {{- end }}
 
 {{/*
-Runs a command of fencefs-csi that 0.5.0 lacks. A tag does not tell an image's version, so every container's
-arguments must suit 0.5.0. It ignores the variable, and idles as a driver that nobody calls.
+Runs a command of fencefs-csi that 0.5.0 lacks, from a list of the root context, the image and the command.
+A digest, or a tag of the user's own, may name an image of 0.5.0. The command then goes into a variable that 0.5.0
+ignores. That version idles as a driver that nobody calls, unless the list goes on with other arguments for it.
 */}}
-{{- define "fencefs.commandOrIdle" -}}
-args: ["--endpoint=unix:///dev/shm/unused.sock", --mount=/unused]
+{{- define "fencefs.run" -}}
+{{- $root := index . 0 -}}
+{{- $version := index . 1 | trimAll `"` | regexFind `:(0|[1-9]\d?)(\.(0|[1-9]\d?)){2}$` | trimPrefix ":" -}}
+image: {{ index . 1 }}
+{{- with $root.Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- if and $version (semverCompare (print ">=0.6.0, <=" $root.Chart.AppVersion) $version) }}
+args: {{ index . 2 | splitList " " | toJson }}
+{{- else }}
+args: {{ slice . 3 | default (list "--endpoint=unix:///dev/shm/unused.sock" "--mount=/unused") | toJson }}
 env:
-  {{- if contains "$(POD_UID)" . }}
-  - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
-  {{- end }}
-  - {name: FENCEFS_CSI_COMMAND, value: {{ quote . }} }
+  - {name: FENCEFS_CSI_COMMAND, value: {{ index . 2 | quote }} }
+{{- end }}
 {{- end }}
 
 {{- define "fencefs.daemonImage" -}}
@@ -73,11 +105,25 @@ env:
 {{- toJson $labels }}
 {{- end }}
 
-{{/* A pod's labels and annotations, from a list of the root context, its label app and its own annotations. */}}
+{{/* The labels of every object, as JSON. */}}
+{{- define "fencefs.labels" -}}
+{{- $labels := dict "app.kubernetes.io/name" "fencefs" "app.kubernetes.io/instance" .Release.Name }}
+{{- $_ := set $labels "app.kubernetes.io/version" .Chart.AppVersion }}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" .Release.Service }}
+{{- set $labels "helm.sh/chart" (print "fencefs-" .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-._") | toJson }}
+{{- end }}
+
+{{/*
+A pod's labels and annotations, from a list of the root context, its label app and its own annotations.
+No label names a version, or each upgrade would replace the reservation's pods.
+*/}}
 {{- define "fencefs.podMetadata" -}}
 {{- $values := (index . 0).Values -}}
+{{- $app := index . 1 -}}
+{{- $usual := pick (include "fencefs.labels" (index . 0) | fromJson) "app.kubernetes.io/name" "app.kubernetes.io/instance" -}}
+{{- $_ := set $usual "app.kubernetes.io/component" (ternary "daemon" (trimPrefix "fencefs-" $app) (eq $app "fencefs")) -}}
 labels:
-  {{- set (include "fencefs.withoutNulls" $values.podLabels | fromJson) "app" (index . 1) | toYaml | nindent 2 }}
+  {{- merge (dict "app" $app) (include "fencefs.withoutNulls" $values.podLabels | fromJson) $usual | toYaml | nindent 2 }}
 {{- with merge (include "fencefs.withoutNulls" $values.podAnnotations | fromJson) (index . 2) }}
 annotations:
   {{- toYaml . | nindent 2 }}
@@ -149,6 +195,32 @@ missing request from the limit or from a LimitRange. So a request that is not gi
 {{- toJson $requests }}
 {{- end }}
 
+{{/*
+The reservation's resources, as JSON. It has limits, since a LimitRange's defaults may be below its requests.
+A CPU limit that equals the request would make the pod Guaranteed, and its weight would not count for the daemon.
+*/}}
+{{- define "fencefs.reservationResources" -}}
+{{- $requests := pick (include "fencefs.reserved" . | fromJson) "cpu" "memory" "ephemeral-storage" }}
+{{- $limits := dict }}
+{{- range $name, $request := omit $requests "cpu" }}
+{{- /* The container could not start within a tiny limit. */}}
+{{- if ge (include "fencefs.number" $request | float64) 32e6 }}{{ $_ := set $limits $name $request }}{{ end }}
+{{- end }}
+{{- with ((.Values.daemon.resources).limits).cpu }}
+{{- if gt (include "fencefs.number" . | float64) (include "fencefs.number" $requests.cpu | float64) }}{{ $_ := set $limits "cpu" . }}{{ end }}
+{{- end }}
+{{- $given := include "fencefs.withoutNulls" ((.Values.reservation).resources).limits | fromJson }}
+{{- dict "requests" $requests "limits" (merge $given $limits) | toJson }}
+{{- end }}
+
+{{/* The reserved thousandths of a core, whose weight the daemon's pod needs. Empty if that pod requests CPU itself. */}}
+{{- define "fencefs.cpuWeight" -}}
+{{- if not (include "fencefs.number" ((.Values.daemon.ownRequests).cpu | default 0) | float64) }}
+{{- $cores := include "fencefs.number" ((include "fencefs.reserved" . | fromJson).cpu | default 0) }}
+{{- mulf $cores 1000 | ceil | int64 | default "" }}
+{{- end }}
+{{- end }}
+
 {{/* A quantity such as 250m or 4Gi, as a plain number. */}}
 {{- define "fencefs.number" -}}
 {{- $factors := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 }}
@@ -166,6 +238,9 @@ missing request from the limit or from a LimitRange. So a request that is not gi
 {{- $root := index . 0 -}}
 - name: {{ index . 1 }}
   image: {{ include "fencefs.driverImage" $root }}
+  {{- with $root.Values.image.pullPolicy }}
+  imagePullPolicy: {{ . }}
+  {{- end }}
   args:
     {{- range slice . 2 }}
     - {{ . }}
@@ -177,7 +252,7 @@ missing request from the limit or from a LimitRange. So a request that is not gi
     - {{ print "--mount-parent=" (include "fencefs.path" $root) | quote }}
     {{- end }}
     - {{ include "fencefs.drivePath" $root | quote }}
-  resources: {{ include "fencefs.resources" dict }}
+  resources: {{ include "fencefs.resources" ($root.Values.helpers).resources }}
   # `kubectl describe pod` then shows why it refuses.
   terminationMessagePolicy: FallbackToLogsOnError
   securityContext:
@@ -187,13 +262,10 @@ missing request from the limit or from a LimitRange. So a request that is not gi
 {{/* An init container that waits until its node has no store. An image of 0.5.0 only prints its version. */}}
 {{- define "fencefs.awaitErased" -}}
 {{- $kubelet := clean .Values.kubeletDir -}}
+{{- $command := printf "await-erased %s %s kubelet:%s/fencefs" $kubelet (include "fencefs.drive" .) $kubelet -}}
 - name: check
-  image: {{ include "fencefs.driverImage" . }}
-  args: [--version]
-  env:
-    - name: FENCEFS_CSI_COMMAND
-      value: {{ printf "await-erased %s %s kubelet:%s/fencefs" $kubelet (include "fencefs.drive" .) $kubelet | quote }}
-  resources: {{ include "fencefs.resources" dict }}
+  {{- include "fencefs.run" (list . (include "fencefs.driverImage" .) $command "--version") | nindent 2 }}
+  resources: {{ include "fencefs.resources" (.Values.helpers).resources }}
   terminationMessagePolicy: FallbackToLogsOnError
   securityContext:
     privileged: true

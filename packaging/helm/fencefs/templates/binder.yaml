@@ -5,11 +5,13 @@ kind: ServiceAccount
 metadata:
   name: fencefs-binder
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: fencefs-binder
+  labels: {{ include "fencefs.labels" . }}
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -31,6 +33,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: fencefs-binder
+  labels: {{ include "fencefs.labels" . }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-binder}
 subjects:
   - {kind: ServiceAccount, name: fencefs-binder, namespace: {{ .Release.Namespace | quote }} }
@@ -41,12 +44,14 @@ kind: Deployment
 metadata:
   name: fencefs-binder
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 spec:
   selector:
     matchLabels:
       app: fencefs-binder
+  {{- include "fencefs.minReady" . | nindent 2 }}
   strategy:
-    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
       {{- include "fencefs.podMetadata" (list . "fencefs-binder" dict) | nindent 6 }}
@@ -79,12 +84,15 @@ spec:
       serviceAccountName: fencefs-binder
       containers:
         - name: binder
-          image: {{ include "fencefs.driverImage" . }}
           {{- if .Values.sharedOnly }}
+          image: {{ include "fencefs.driverImage" . }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           # No node binds claims, so an image without this command must fail.
           args: [bind-claims]
           {{- else }}
-          {{- include "fencefs.commandOrIdle" "bind-claims" | nindent 10 }}
+          {{- include "fencefs.run" (list . (include "fencefs.driverImage" .) "bind-claims") | nindent 10 }}
           {{- end }}
           resources: {{ include "fencefs.resources" $binder.resources }}
           {{- include "fencefs.unprivileged" . | nindent 10 }}

@@ -10,8 +10,9 @@
 {{- if not .Values.erase }}
 {{- $_ := set $classes "reservation.priorityClassName" (.Values.reservation).priorityClassName }}
 {{- $_ := set $classes "binder.priorityClassName" (.Values.binder).priorityClassName }}
-{{- range $part := list "daemon" "driver" "sidecars" "binder" }}
+{{- range $part := list "daemon" "driver" "sidecars" "binder" "helpers" "reservation" }}
 {{- $values := index $.Values $part | default dict }}
+{{- if eq $part "reservation" }}{{ $values = dict "resources" (include "fencefs.reservationResources" $ | fromJson) }}{{ end }}
 {{- $limits := include "fencefs.withoutNulls" ($values.resources).limits | fromJson }}
 {{- range $field, $given := dict "resources.limits" $limits "resources.requests" ($values.resources).requests "ownRequests" $values.ownRequests }}
 {{- range $name, $quantity := include "fencefs.withoutNulls" $given | fromJson }}
@@ -27,11 +28,11 @@
 {{- end }}
 {{- end }}
 
-{{- /* A parent chart may bring the class with it. Without a cluster, a lookup finds not even a built-in class. */}}
+{{- /* A parent chart may bring the class with it. */}}
 {{- if not (contains "/charts/" .Template.BasePath) }}
 {{- range $field, $class := $classes }}
-{{- if and $class (not (has $class (list "fencefs" "system-node-critical"))) }}
-{{- if and (lookup "scheduling.k8s.io/v1" "PriorityClass" "" "system-node-critical") (not (lookup "scheduling.k8s.io/v1" "PriorityClass" "" $class)) }}
+{{- if and $class (not (has $class (list "fencefs" "fencefs-reservation" "system-node-critical"))) }}
+{{- if and (include "fencefs.hasCluster" $) (not (lookup "scheduling.k8s.io/v1" "PriorityClass" "" $class)) }}
 {{- fail (printf "%s is %s, and the cluster has no such PriorityClass: create it first, or correct the name" $field $class) }}
 {{- end }}
 {{- end }}
@@ -56,12 +57,15 @@
 {{- range $pod.volumes }}
 {{- if eq .name "fencefs" }}{{ $old = clean .hostPath.path }}{{ end }}
 {{- end }}
-{{- range $pod.initContainers }}{{ $old = last .args }}{{ end }}
+{{- $hadOwnDrive := false }}
+{{- range $pod.initContainers }}
+{{- if has "prepare-node" (.args | default list) }}{{ $old = last .args }}{{ $hadOwnDrive = true }}{{ end }}
+{{- end }}
 {{- $path := include "fencefs.drivePath" $ }}
 {{- if ne $old $path }}
 {{- fail (printf "drive.path would change from %s to %s, and running pods would lose their volumes: set drive.path=%s, or uninstall first" $old $path $old) }}
 {{- end }}
-{{- if ne (empty $pod.initContainers) (empty (include "fencefs.hasOwnDrive" $)) }}
+{{- if eq $hadOwnDrive (empty (include "fencefs.hasOwnDrive" $)) }}
 {{- fail (printf "the drive.type %s would move the mount, and running pods would lose their volumes: keep the earlier type, which is manual for the manifests, or uninstall first" $drive.type) }}
 {{- end }}
 {{- end }}

@@ -1,10 +1,13 @@
 {{- $kubelet := clean .Values.kubeletDir }}
+{{- $hasOwnDrive := include "fencefs.hasOwnDrive" . }}
+{{- $cpuWeight := include "fencefs.cpuWeight" . }}
 {{- if not .Values.erase }}
 # The CSI driver is a pod of its own, so that replacing it interrupts no volume.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: csi.fencefs
+  labels: {{ include "fencefs.labels" . }}
 spec:
   attachRequired: false
   # Tells the driver which volumes are inline.
@@ -18,6 +21,7 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: fencefs
+  labels: {{ include "fencefs.labels" . }}
 provisioner: csi.fencefs
 # A volume is created on the node of its first pod.
 volumeBindingMode: WaitForFirstConsumer
@@ -29,6 +33,7 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: fencefs-shared
+  labels: {{ include "fencefs.labels" . }}
 provisioner: csi.fencefs
 parameters:
   shared: "true"
@@ -42,12 +47,14 @@ kind: ServiceAccount
 metadata:
   name: fencefs-csi
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 ---
 # Both roles are for the provisioner. The driver reads the volumes and claims of the shared class, and records their new sizes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: fencefs-csi
+  labels: {{ include "fencefs.labels" . }}
 rules:
 {{- if .Values.sharedOnly }}
   - apiGroups: [""]
@@ -78,6 +85,7 @@ kind: Role
 metadata:
   name: fencefs-csi
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 rules:
   - apiGroups: [storage.k8s.io]
     resources: [csistoragecapacities]
@@ -91,6 +99,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: fencefs-csi
+  labels: {{ include "fencefs.labels" . }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-csi}
 subjects:
   - {kind: ServiceAccount, name: fencefs-csi, namespace: {{ .Release.Namespace | quote }} }
@@ -101,6 +110,7 @@ kind: RoleBinding
 metadata:
   name: fencefs-csi
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: fencefs-csi}
 subjects:
   - {kind: ServiceAccount, name: fencefs-csi, namespace: {{ .Release.Namespace | quote }} }
@@ -111,22 +121,31 @@ kind: DaemonSet
 metadata:
   name: fencefs-csi
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 spec:
   selector:
     matchLabels:
       app: fencefs-csi
+  {{- include "fencefs.minReady" . | nindent 2 }}
   updateStrategy:
     rollingUpdate:
-      maxUnavailable: {{ (.Values.rollout).drivers | default 100 }}
+      maxUnavailable: {{ include "fencefs.driversAtOnce" . }}
   template:
     metadata:
-      {{- include "fencefs.podMetadata" (list . "fencefs-csi" dict) | nindent 6 }}
+      {{- include "fencefs.podMetadata" (list . "fencefs-csi" (dict "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false")) | nindent 6 }}
     spec:
       {{- include "fencefs.privilegedPod" . | nindent 6 }}
       serviceAccountName: fencefs-csi
+      {{- if $hasOwnDrive }}
+      # The driver may be killed at any point. The container `drive` ignores SIGTERM as process 1.
+      terminationGracePeriodSeconds: 2
+      {{- end }}
       containers:
         - name: driver
           image: {{ include "fencefs.driverImage" . }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args:
             - --endpoint=unix:///csi/csi.sock
             - --mount=/srv/fencefs/mnt
@@ -137,6 +156,11 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: FENCEFS_CSI_DRIVE, value: {{ include "fencefs.drive" . | quote }} }
+            {{- if $cpuWeight }}
+            # The driver gives the daemon's pod the CPU weight of the reservation's request.
+            - {name: FENCEFS_CSI_DAEMON_CPU, value: {{ quote $cpuWeight }} }
+            - {name: FENCEFS_CSI_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            {{- end }}
           resources: {{ include "fencefs.resources" .Values.driver.resources }}
           securityContext:
             # Required for Bidirectional propagation.
@@ -145,8 +169,15 @@ spec:
             - {name: socket, mountPath: /csi}
             - {name: fencefs, mountPath: /srv/fencefs, mountPropagation: HostToContainer}
             - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
+            {{- if $cpuWeight }}
+            - {name: cgroups, mountPath: /node/sys/fs/cgroup}
+            - {name: pod-logs, mountPath: /node/var/log/pods, readOnly: true}
+            {{- end }}
         - name: registrar
           image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag .Values.sidecars.registrarDigest) }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $kubelet }}/plugins/csi.fencefs/csi.sock
@@ -159,6 +190,9 @@ spec:
         {{- if not .Values.sharedOnly }}
         - name: provisioner
           image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-provisioner" .Values.sidecars.provisionerTag .Values.sidecars.provisionerDigest) }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args:
             - --csi-address=/csi/csi.sock
             - --node-deployment
@@ -176,9 +210,23 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         {{- end }}
+        {{- if $hasOwnDrive }}
+        {{- include "fencefs.driveContainer" (list . "drive" "prepare-node" "--stay") | nindent 8 }}
+          # With hostPID instead, the sidecars would see the node's processes too.
+          volumeMounts:
+            - {name: proc, mountPath: /proc}
+        {{- end }}
       volumes:
         - {name: socket, hostPath: {path: {{ $kubelet }}/plugins/csi.fencefs, type: DirectoryOrCreate}}
         - {name: registration, hostPath: {path: {{ $kubelet }}/plugins_registry, type: Directory}}
         - {name: pods, hostPath: {path: {{ $kubelet }}/pods, type: Directory}}
         - {name: fencefs, hostPath: {path: {{ include "fencefs.path" . | quote }}, type: {{ include "fencefs.pathType" . }} }}
+        {{- if $cpuWeight }}
+        - {name: cgroups, hostPath: {path: /sys/fs/cgroup}}
+        # The names of its directories tell which pods are the daemon's.
+        - {name: pod-logs, hostPath: {path: /var/log/pods, type: DirectoryOrCreate}}
+        {{- end }}
+        {{- if $hasOwnDrive }}
+        - {name: proc, hostPath: {path: /proc, type: Directory}}
+        {{- end }}
 {{- end }}

@@ -1,17 +1,19 @@
 {{- $drive := .Values.drive }}
 {{- $hasOwnDrive := include "fencefs.hasOwnDrive" . }}
-# GKE admits pods of this priority class only in a namespace whose quota names it.
+{{- $cpuWeight := include "fencefs.cpuWeight" . }}
+# GKE admits pods of these priority classes only in a namespace whose quota names them.
 apiVersion: v1
 kind: ResourceQuota
 metadata:
   name: critical-pods
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 spec:
   hard:
     pods: "100000"
   scopeSelector:
     matchExpressions:
-      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
 {{- if not .Values.erase }}
 ---
 apiVersion: apps/v1
@@ -19,12 +21,12 @@ kind: DaemonSet
 metadata:
   name: fencefs
   namespace: {{ .Release.Namespace | quote }}
-  labels:
-    app: fencefs
+  labels: {{ set (include "fencefs.labels" . | fromJson) "app" "fencefs" | toJson }}
 spec:
   selector:
     matchLabels:
       app: fencefs
+  # Set no minReadySeconds. With maxSurge, Kubernetes can miss that this time has passed, and the rollout hangs.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -33,7 +35,7 @@ spec:
       maxUnavailable: 0
   template:
     metadata:
-      {{- include "fencefs.podMetadata" (list . "fencefs" (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9469")) | nindent 6 }}
+      {{- include "fencefs.podMetadata" (list . "fencefs" (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9469" "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false")) | nindent 6 }}
     spec:
       {{- include "fencefs.privilegedPod" . | nindent 6 }}
       automountServiceAccountToken: false
@@ -41,14 +43,33 @@ spec:
       terminationGracePeriodSeconds: 600
       # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
       hostPID: true
-      {{- if $hasOwnDrive }}
-      # If this fails, the daemon serves without the drive, and the container `drive` keeps trying.
+      {{- if or $hasOwnDrive $cpuWeight }}
       initContainers:
+        {{- if $cpuWeight }}
+        {{- $resources := include "fencefs.resources" (.Values.helpers).resources | fromJson }}
+        # Does nothing, but its limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
+        - name: cpu-weight
+          image: {{ include "fencefs.driverImage" . }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
+          args: [--version]
+          {{- $memory := ternary $resources.requests.memory "128Mi" (gt (include "fencefs.number" $resources.requests.memory | float64) 128e6) }}
+          resources: {{ merge $resources (dict "limits" (dict "memory" $memory)) | toJson }}
+          {{- include "fencefs.unprivileged" . | nindent 10 }}
+        {{- end }}
+        {{- if $hasOwnDrive }}
+        # If this fails, the daemon serves without the drive, and the container `drive` of the driver's pod keeps trying.
         {{- include "fencefs.driveContainer" (list . "prepare" "prepare-node" "--may-fail") | nindent 8 }}
+        {{- end }}
       {{- end }}
+      # A second container could make this pod unready, and a rollout deletes an unready pod together with its mount.
       containers:
         - name: fencefs
           image: {{ include "fencefs.daemonImage" . }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args:
             - mount
             - --foreground
@@ -136,22 +157,6 @@ spec:
               mountPath: /drive
               readOnly: true
             {{- end }}
-        {{- if $hasOwnDrive }}
-        {{- include "fencefs.driveContainer" (list . "drive" "prepare-node" "--stay") | nindent 8 }}
-        {{- end }}
-        {{- $cores := include "fencefs.number" ((include "fencefs.reserved" . | fromJson).cpu | default 0) }}
-        {{- with mulf $cores 1000 | ceil | int64 }}
-        # Gives this pod the CPU weight of the reservation's request.
-        - name: cpu-weight
-          image: {{ include "fencefs.driverImage" $ }}
-          {{- include "fencefs.commandOrIdle" (printf "keep-cpu-weight /proc/1/root/sys/fs/cgroup $(POD_UID) %d" .) | nindent 10 }}
-          # The limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
-          resources:
-            requests: {cpu: "0", memory: "0"}
-            limits: {memory: 128Mi}
-          securityContext:
-            privileged: true
-        {{- end }}
       volumes:
         - name: fuse
           hostPath:

@@ -5,6 +5,7 @@ kind: DaemonSet
 metadata:
   name: fencefs-erase
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 spec:
   selector:
     matchLabels:
@@ -31,6 +32,7 @@ kind: DaemonSet
 metadata:
   name: fencefs-erase-check
   namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
 spec:
   selector:
     matchLabels:
@@ -56,8 +58,7 @@ spec:
         {{- include "fencefs.awaitErased" . | nindent 8 }}
       containers:
         - name: clean
-          image: {{ include "fencefs.driverImage" . }}
-          {{- include "fencefs.commandOrIdle" "idle" | nindent 10 }}
-          resources: {{ include "fencefs.resources" dict }}
+          {{- include "fencefs.run" (list . (include "fencefs.driverImage" .) "idle") | nindent 10 }}
+          resources: {{ include "fencefs.resources" (.Values.helpers).resources }}
           {{- include "fencefs.unprivileged" . | nindent 10 }}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- /* files/ has copies from packaging/prometheus and packaging/grafana, since a copied chart loses its links. */ -}}
 {{- $monitoring := .Values.monitoring }}
-{{- $labels := include "fencefs.withoutNulls" $monitoring.labels | fromJson }}
+{{- $labels := merge (include "fencefs.withoutNulls" $monitoring.labels | fromJson) (include "fencefs.labels" . | fromJson) }}
 {{- if $monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1
