@@ -6,8 +6,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::fleet::etcd::Cluster;
 use crate::fleet::{PATIENCE, fill, fleet, has, listed, request, storage_id, submit, wait_complete_at};
-use crate::harness::{BINARY, Mount, fencefs, wait_until};
+use crate::harness::{BINARY, Builder, Mount, can_mount, fencefs, wait_until};
 use crate::removal::interfaces::caller;
 use crate::space::eviction::Immutable;
 
@@ -25,6 +26,17 @@ fn a_leader_that_hangs_holds_up_nobody() {
         cluster.thaw(leader);
         assert_eq!(generation, n, "what the one that hung was told as well has happened once");
     }
+}
+
+#[test]
+fn an_idle_daemon_logs_that_its_member_hangs() {
+    let Some(mut cluster) = can_mount().then(|| Cluster::start(3)).flatten() else { return };
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let builder = Builder::new().arg("--coordinator").arg(cluster.coordinator());
+    let _m = builder.arg("--log-file").arg(log.path().to_str().unwrap()).mount();
+    cluster.freeze(0);
+    assert!(wait_until(PATIENCE, || fs::read_to_string(log.path()).unwrap().contains("does not serve")));
+    cluster.thaw(0);
 }
 
 /// How long one question may take where all of etcd takes connections and says nothing.

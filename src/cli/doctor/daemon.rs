@@ -81,7 +81,7 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
             format!("the mount serves without its drive: {}", status.disk_error.as_deref().unwrap_or_default()),
             "mount the drive, after repairing or replacing it, or restore or delete a damaged store; the mount then uses it, and containers need no restart",
         )
-        .in_pod("see the log of this pod's container `drive`, and the node's kernel log; the mount uses the drive once it is back"),
+        .in_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
         "disk_failed" => problem(
             format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
             "see the kernel's log; unmount, repair or replace the drive, and mount again",
