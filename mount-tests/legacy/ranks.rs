@@ -41,6 +41,21 @@ fn one_import_takes_all_ranks_and_is_not_complete_beside_other_values() {
 }
 
 #[test]
+fn an_import_fails_beside_values_under_unusual_names() {
+    for unread in ["01/7.bucket", "dfs_shard_00.data", "host/dfs_shard_00.data", "rank_0_0/renamed/a/b/key"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (from, store) = (dir.path().join("from"), dir.path().join("store"));
+        bucket(&from, "a");
+        fs::create_dir_all(from.join(unread).parent().unwrap()).unwrap();
+        fs::write(from.join(unread), "v").unwrap();
+        let done = fencefs(["import", store.to_str().unwrap(), "--from", from.to_str().unwrap()]);
+        let top = unread.split('/').next().unwrap();
+        assert!(!done.status.success(), "{unread}");
+        assert!((done.stdout + &done.stderr).contains(top), "{unread}");
+    }
+}
+
+#[test]
 fn values_that_are_not_attached_are_named_and_keep_a_removal_from_completing() {
     if !can_mount() {
         return;

@@ -63,7 +63,7 @@ pub enum Why {
     Special,
     /// A directory that belongs to no layout. Its contents were not read.
     Directory,
-    /// A directory that may hold values, and was not read. Either it has Mooncake's files, or nothing in the tree
+    /// An entry that may hold values, and was not read. Either it has Mooncake's files, or nothing in the tree
     /// resembles a Mooncake layout, so that the user may have given the wrong path.
     Unlike,
     /// A pack file that fencefs does not read, such as the offset allocator's pool in an attached directory.
@@ -148,7 +148,7 @@ impl fmt::Display for Why {
                 f.write_str("this directory is not part of any Mooncake layout; nothing below it is read")
             }
             Why::Unlike => f.write_str(
-                "this directory may hold values of Mooncake, but is not read (to copy them, give fencefs \
+                "this may hold values of Mooncake, but is not read (to copy them, give fencefs \
                  import their storage directory and its fsdir)",
             ),
             Why::Unread(pack, Part::Values) => write!(

@@ -23,14 +23,24 @@ pub(super) fn is_rank(name: &[u8]) -> bool {
     name.strip_prefix(b"rank_").is_some_and(|numbers| numbers.split(|b| *b == b'_').all(is_number))
 }
 
-/// Returns whether an entry of `dir` is or contains another storage directory with values.
+/// Returns whether Mooncake's `distributed_storage_backend` keeps values in a file of this name.
+fn is_distributed(name: &[u8]) -> bool {
+    name.starts_with(b"dfs_shard_") && name.ends_with(b".data")
+}
+
+/// Returns whether an entry of `dir` is itself another storage directory with values.
+pub(super) fn is_storage(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bool> {
+    search(dir, entry, fsdir, 1)
+}
+
+/// Returns whether an entry of `dir` has values that do not belong to the storage directory `dir`.
 pub(super) fn holds_values(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bool> {
     search(dir, entry, fsdir, LEVELS)
 }
 
 fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool> {
     if entry.kind == EntryType::File {
-        return Ok(false);
+        return Ok(is_distributed(&entry.name));
     }
     let inside = match dir.read_dir(&entry.name) {
         Ok(Some(inside)) => inside,
@@ -39,10 +49,13 @@ fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool
         Err(e) if is_obstacle(&e) || e.errno() == libc::EACCES => return Ok(is_rank(&entry.name)),
         Err(e) => return Err(e),
     };
+    // A rank's fsdir may have another name than the one that the user gave.
+    let may_be_fsdir = |name: &[u8]| is_rank(&entry.name) || fsdir == OsStr::from_bytes(name);
     for entry in entries_of(&inside)? {
+        let name = &entry.name;
         let is_found = match entry.kind {
-            EntryType::File => matches!(Pack::of(&entry.name), Some((_, Part::Values))),
-            EntryType::Dir if fsdir == OsStr::from_bytes(&entry.name) => has_shards(&inside, &entry.name),
+            EntryType::File => matches!(Pack::of(name), Some((_, Part::Values))) || is_distributed(name),
+            EntryType::Dir if may_be_fsdir(name) && has_shards(&inside, name) => true,
             _ => levels > 1 && search(&inside, &entry, fsdir, levels - 1)?,
         };
         if is_found {

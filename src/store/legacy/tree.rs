@@ -166,13 +166,17 @@ impl Tree {
         for (dir, way) in [(Some(&self.fsdir), ""), (self.parent.as_ref(), "../")] {
             let Some(dir) = dir else { continue };
             for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
-                let is_own = match way {
-                    "" => recognise::is_level(&entry.name) || entry.name == STAGING.as_bytes(),
-                    _ => self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name),
+                let has_values = match way {
+                    "" if entry.name == STAGING.as_bytes() => continue,
+                    // In the storage directory itself, a name such as `01` need not be a shard's.
+                    "" if recognise::is_level(&entry.name) && self.parent.is_none() => recognise::is_storage,
+                    "" if recognise::is_level(&entry.name) => continue,
+                    "../" if self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name) => continue,
+                    _ => recognise::holds_values,
                 };
                 let path = [way.as_bytes(), &entry.name].concat();
                 let named = |e: Error| e.context(self.display_path(&path));
-                if !is_own && recognise::holds_values(dir, &entry, &self.fsdir_name).map_err(named)? {
+                if has_values(dir, &entry, &self.fsdir_name).map_err(named)? {
                     nested.push(Rejected { path: path.into(), at: None, why: Why::Unlike });
                 }
             }
