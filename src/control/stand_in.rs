@@ -6,7 +6,7 @@
 //! # The stand-in (docs/reference/operations.md)
 //!
 //! [A stand-in](../operators.md#the-stand-in) shows a quota of 1 PiB, and writes nothing to the root disk.
-//! When the store takes over, it gets up to 2,048 new directories and 1,024 small files of each tenant.
+//! When the store takes over, it gets up to 2,048 new directories of each tenant, and 1,024 small files in all.
 //! The others count as evicted. A put that spans such a change can fail with ENOENT or ESTALE.
 //!
 //! In a fleet, a stand-in asks for removals as often as a daemon does, but no removal waits for it. A removal takes

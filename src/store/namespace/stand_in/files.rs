@@ -17,7 +17,7 @@ use crate::store::space::verdict::STAND_IN_FILE_BYTES;
 use crate::store::survivors::descriptors::READABLE_XATTR;
 use crate::store::writing::publish::Owner;
 
-/// The most files that are carried for one tenant.
+/// The most files that are carried. The tenants that have written share this equally.
 const MOST_FILES: usize = 1024;
 
 impl Store {
@@ -54,8 +54,9 @@ impl Store {
 
     /// Puts the stand-in's files that were `written` during a scan.
     pub(super) fn carry_files(self: &Arc<Self>, stand_in: &Store, written: &KeysByTenant, alike: &Alike) {
+        let share = MOST_FILES.div_ceil(written.len().max(1));
         for (tenant, keys) in written {
-            for id in keys.iter().filter_map(|key| stand_in.value_of(tenant, key)).take(MOST_FILES) {
+            for id in keys.iter().filter_map(|key| stand_in.value_of(tenant, key)).take(share) {
                 if let Err(e) = self.carry_file(stand_in, id, alike) {
                     log::info!("a file that tenant {tenant} wrote to the stand-in is evicted: {e}");
                 }
