@@ -144,7 +144,9 @@ def test_each_rollout_stops_early():
     }
 
 
-@pytest.mark.parametrize(("erase", "names"), [("false", ["fencefs-erase", "fencefs-erase-check"]), ("true", ["fencefs", "fencefs-csi"])])
+@pytest.mark.parametrize(
+    ("erase", "names"), [("false", ["fencefs-erase", "fencefs-erase-check"]), ("true", ["fencefs", "fencefs-csi", "fencefs-reservation"])]
+)
 def test_manifests_stop_the_daemon_sets_that_erase_leaves_out(erase, names):
     rendered = render_all(f"erase={erase}")
     for name in names:
@@ -262,6 +264,7 @@ def test_the_usual_values_reach_the_pods():
         "drive.minFreeInodes=100%",
         "image.pullPolicy=always",
         "helpers.resources.limits.cpus=1",
+        "erase=true,helpers.resources.limits.cpus=1",
         "reservation.resources.limits.memory=1Gi",
         "rollout.daemons=0",
         "rollout.drivers=150%",

@@ -1,4 +1,5 @@
 # An unprivileged pod with both kinds of volume: a claim, which outlives the pod, and an inline volume, which does not.
+# The class `fencefs` needs an installation without sharedOnly=true.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

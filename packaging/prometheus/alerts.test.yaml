@@ -90,6 +90,9 @@ tests:
       - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="advancing",daemonset="fencefs-csi"}', values: 30x20}
       - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="advancing",daemonset="fencefs-csi"}', values: 0+1x20}
       - {series: 'kube_daemonset_status_number_unavailable{namespace="advancing",daemonset="fencefs-csi"}', values: 3x20}
+      - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="growing",daemonset="fencefs-csi"}', values: 30+1x20}
+      - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="growing",daemonset="fencefs-csi"}', values: 0+1x20}
+      - {series: 'kube_daemonset_status_number_unavailable{namespace="growing",daemonset="fencefs-csi"}', values: 3x20}
       - {series: 'kube_daemonset_status_desired_number_scheduled{namespace="done",daemonset="fencefs"}', values: 30x20}
       - {series: 'kube_daemonset_status_updated_number_scheduled{namespace="done",daemonset="fencefs"}', values: 30x20}
       - {series: 'kube_daemonset_status_number_unavailable{namespace="done",daemonset="fencefs"}', values: 0x20}
@@ -102,5 +105,6 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="FencefsRolloutStuck",namespace="stuck"}', value: 1}
+          - {labels: '{alertname="FencefsRolloutStuck",namespace="growing"}', value: 1}
           - {labels: '{alertname="FencefsRolloutStuck",namespace="last-node"}', value: 1}
           - {labels: '{alertname="FencefsRolloutStuck",namespace="binder"}', value: 1}

@@ -142,11 +142,11 @@ groups:
           summary: "{{ $labels.instance }} does not use the passthrough that its kernel offers, so reads and writes are slower"
           action: "it needs root; mount with --passthrough on to be told why not"
       - alert: FencefsRolloutStuck
-        # The metrics are those of kube-state-metrics. A rollout that still advances raises no alert.
+        # The metrics are those of kube-state-metrics. A rollout advances while the number of old pods falls.
         expr: >-
           (kube_daemonset_status_updated_number_scheduled{daemonset=~"fencefs(-csi|-reservation)?"} < kube_daemonset_status_desired_number_scheduled
           or kube_daemonset_status_number_unavailable{daemonset=~"fencefs(-csi|-reservation)?"} > 0)
-          and changes(kube_daemonset_status_updated_number_scheduled[5m]) == 0
+          and delta((kube_daemonset_status_desired_number_scheduled - kube_daemonset_status_updated_number_scheduled)[5m:1m]) >= 0
           or kube_deployment_status_replicas_unavailable{deployment="fencefs-binder"} > 0
         for: 10m
         labels: {severity: warning}

@@ -10,7 +10,8 @@
 {{- if not .Values.erase }}
 {{- $_ := set $classes "reservation.priorityClassName" (.Values.reservation).priorityClassName }}
 {{- $_ := set $classes "binder.priorityClassName" (.Values.binder).priorityClassName }}
-{{- range $part := list "daemon" "driver" "sidecars" "binder" "helpers" "reservation" }}
+{{- end }}
+{{- range $part := ternary (list "helpers") (list "daemon" "driver" "sidecars" "binder" "helpers" "reservation") .Values.erase }}
 {{- $values := index $.Values $part | default dict }}
 {{- if eq $part "reservation" }}{{ $values = dict "resources" (include "fencefs.reservationResources" $ | fromJson) }}{{ end }}
 {{- $limits := include "fencefs.withoutNulls" ($values.resources).limits | fromJson }}
@@ -21,8 +22,8 @@
 {{- end }}
 {{- $limit := dig $name $quantity $limits }}
 {{- if gt (include "fencefs.number" $quantity | float64) (include "fencefs.number" $limit | float64) }}
-{{- fail (printf "%s.%s.%s is %v, which is above %s.resources.limits.%s of %v: lower the request, or raise the limit" $part $field $name $quantity $part $name $limit) }}
-{{- end }}
+{{- $requester := ternary "daemon" $part (eq $part "reservation") }}
+{{- fail (printf "%s.%s.%s is %v, which is above %s.resources.limits.%s of %v: lower the request, or raise the limit" $requester $field $name $quantity $part $name $limit) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -3,7 +3,7 @@ Stops the DaemonSets that `erase` leaves out, wherever nothing may delete them. 
 without pruning, and Helm forgets the objects that a failed upgrade has created.
 */}}
 {{- $hasCluster := include "fencefs.hasCluster" . }}
-{{- range $name := ternary (list "fencefs" "fencefs-csi") (list "fencefs-erase" "fencefs-erase-check") .Values.erase }}
+{{- range $name := ternary (list "fencefs" "fencefs-csi" "fencefs-reservation") (list "fencefs-erase" "fencefs-erase-check") .Values.erase }}
 {{- if or (not $hasCluster) (and (not $.Values.erase) (lookup "apps/v1" "DaemonSet" $.Release.Namespace $name)) }}
 ---
 # Selects no node, which ends the pods of an earlier DaemonSet of this name.
