@@ -21,7 +21,7 @@ fn doctor(script: &str) {
 #[test]
 fn a_good_mount_has_no_finding_and_is_not_changed() {
     doctor(
-        r#"start; install -d -m 700 -o 2000 $R/team $R/team/model; echo v > $R/team/model/k; container $R/team
+        r#"start --max-wait 1m --serve-without-drive; install -d -m 700 -o 2000 $R/team $R/team/model; echo v > $R/team/model/k; container $R/team
            counts() { grep -E '^fencefs_(keys|directories|(hits|misses|publications|abandoned)_total) ' $R/.fencefs/metrics; }
            before=$(counts); healthy --user 2000:0; grep -q "^ok *holders .*pid $! " said; [ "$(counts)" = "$before" ]
            ln -s $R/team link; $F doctor link --json > said
@@ -30,6 +30,28 @@ assert report["ok"] and report["status"]["keys"] == 1
 assert {c["check"] for c in checks} >= {"kernel", "drive", "options", "access", "memory", "holders"}
 assert {c["check"] for c in checks if c["level"] != "ok"} - {"build"} <= (set() if report["status"]["passthrough"] else {"kernel"})'"#,
     );
+}
+
+#[test]
+fn the_readmes_recipe_serves_only_the_engines_user_and_gets_no_warning() {
+    let (_, section) = include_str!("../../README.md").split_once("## With an engine").unwrap();
+    let block =
+        section.split("```").nth(1).unwrap().replace("/srv/kv", "$W/disk").replace("/mnt/cache", "$R");
+    let (commands, engine) = block.strip_prefix("sh\n").unwrap().split_once("vllm serve").unwrap();
+    let directory = engine.split('"').find(|word| word.starts_with("$R")).unwrap();
+    doctor(&format!(
+        r#"sudo() {{ "$@"; }}; fencefs() {{ $F "$@"; }}; USER=nobody
+           {commands}
+           timeout 60 sh -c "until $F status $R --json | grep -Eq '.state.: ?.ready'; do sleep 0.1; done"
+           setpriv --reuid nobody --regid 65534 --clear-groups sh -ec "mkdir {directory}/model; echo v > {directory}/model/k"
+           fails 1 'Permission denied' setpriv --reuid 3000 --regid 3000 --clear-groups cat {directory}/model/k
+           healthy --user nobody; grep -Ev '^warning +(build|kernel) ' said > rest; no_match ^warning rest"#
+    ));
+}
+
+#[test]
+fn what_a_mount_lacks_of_the_recipe_is_suggested() {
+    doctor("start; warns options 'no --max-wait'; warns options 'no --serve-without-drive'");
 }
 
 #[test]

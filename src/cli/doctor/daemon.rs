@@ -154,8 +154,29 @@ pub(super) fn options(live: &Live) -> Vec<Finding> {
             ADD_PRESET,
         ));
     }
+    found.extend(stand_in_options(live));
     if live.option("--log-level") == Some("debug") {
         found.push(warning("--log-level debug logs every request, which is slow", "remove it"));
+    }
+    found
+}
+
+/// Suggests the options that let a stand-in serve. The check of the drive suggests `--require-drive`.
+fn stand_in_options(live: &Live) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if live.option("--max-wait").is_none() {
+        let finding = warning(
+            "no --max-wait: after a crash, engines wait for the scan of the whole store",
+            "add --max-wait 1s, which needs --supervise, and reload",
+        );
+        found.push(finding.in_pod("set the chart's daemon.maxWait to 1s"));
+    }
+    let requires_drive = live.option("--require-drive").is_some_and(|drive| !drive.is_empty());
+    if requires_drive && live.option("--serve-without-drive").is_none() {
+        found.push(warning(
+            "no --serve-without-drive: engines cannot start while the drive is dead",
+            "add --serve-without-drive, which needs --supervise, and reload",
+        ));
     }
     found
 }

@@ -45,7 +45,7 @@ pub(in crate::cli) struct MountArgs {
     /// engines
     pub(super) mountpoint: PathBuf,
 
-    /// The only preset is `engines`. It is short for the options recommended for production:
+    /// The only preset is `engines`. It is short for the options that suit inference engines:
     /// --make-mountpoint --seal-mountpoint --supervise --watchdog 20s --direct-io native --defer-temp-files.
     /// An option that you give yourself overrides the preset. For users other than root, the preset leaves
     /// out --seal-mountpoint, --supervise and --watchdog
@@ -342,7 +342,7 @@ pub(super) fn watchdog(text: &str) -> Result<WatchdogLimit> {
 const SHORT_HELP: [(&str, &str); 8] = [
     ("store", "Directory that holds the cached data; created if missing"),
     ("mountpoint", "Directory where the filesystem appears"),
-    ("preset", "`engines`: the recommended options for production"),
+    ("preset", "`engines`: a supervisor, and faster puts"),
     ("tenants", "Set up the tenants that this TOML file declares"),
     ("size", "Quota of the store, such as 100G [default: 90%]"),
     ("require_drive", "Refuse to start unless a drive is mounted at DIR"),
@@ -367,12 +367,14 @@ const LEGACY: &str = "Legacy directory";
 const LOGGING: &str = "Logging and metrics";
 
 const AFTER_SHORT_HELP: &str = "\
-Example: fencefs mount /srv/kv/store /mnt/cache --preset engines
+In production: fencefs mount /srv/kv/store /mnt/cache --preset engines \\
+  --max-wait 1s --require-drive /srv/kv --serve-without-drive
 `fencefs mount --help` lists all options.";
 
 const AFTER_HELP: &str = "\
 Sizes need a unit: 100G and 100GiB use powers of 1024, and 100GB uses powers of 1000.
-In fstab: /srv/store /mnt/cache fuse.fencefs preset=engines,size=100G,nofail 0 0";
+In fstab, the type is fuse.fencefs, and the options for production are
+preset=engines,max_wait=1s,require_drive=/srv/kv,serve_without_drive,nofail";
 
 const LEVELS: [(&str, LevelFilter); 4] = [
     ("error", LevelFilter::Error),
