@@ -406,6 +406,16 @@ fn the_short_help_of_mount_fits_one_screen() {
 }
 
 #[test]
+fn a_tenants_file_given_as_a_tenant_gets_a_warning() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().prepare();
+    let said = m.shell(&format!("{BINARY} mount $S $R --tenant tenants.toml 2>&1; {BINARY} umount $R")).ok();
+    assert!(said.contains("give --tenants"), "{said}");
+}
+
+#[test]
 fn an_option_beside_the_preset_wins() {
     if !can_mount() {
         return;

@@ -110,6 +110,11 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
             "warning: --serve-without-drive has no effect unless --require-drive, or DRIVE for the unit, names the drive",
         );
     }
+    if let Some(tenant) = args.tenant.as_ref().filter(|tenant| tenant.as_str().ends_with(".toml")) {
+        complain(&format!(
+            "warning: this mounts one tenant named {tenant}; to read that file, give --tenants"
+        ));
+    }
     if args.make_mountpoint {
         underlay.make(&args.mountpoint)?;
     }

@@ -264,7 +264,9 @@ fn instead(path: &Path) -> String {
     if mountpoint::is_store(&path) {
         return format!("this is a store, which is not mounted (fencefs mount {at} MOUNTPOINT)");
     }
-    format!("no fencefs is mounted there (mount it: fencefs mount STORE {at})")
+    format!(
+        "no fencefs is mounted there (mount it: fencefs mount STORE {at}), or a mount is still opening its store"
+    )
 }
 
 #[cfg(test)]
