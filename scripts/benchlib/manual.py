@@ -63,9 +63,23 @@ def first_table(section: str) -> list[list[str]]:
 
 
 def requests_blocks(results: str) -> dict[str, str]:
-    """The README gets the table of whole requests."""
+    """The manual gets the table of whole requests."""
     section = section_of(results, "requests").strip()
-    return {"headline": section.partition("\n\n")[0]} if section else {}
+    return {"requests": section.partition("\n\n")[0]} if section else {}
+
+
+def headline_block(results: str) -> dict[str, str]:
+    """The README gets one size of the whole requests, SGLang's puts, and the slowest of all single calls."""
+    requests, calls = (first_table(section_of(results, part)) for part in ("requests", "engines"))
+    if not requests or not calls:
+        return {}
+    size = requests[0][2]
+    lines = [[f"{cells[0]}, {size}", *re.findall(r"[\d.]+", cells[2])[:2]] for cells in requests[1:] if "library" not in cells[0]]
+    lines += [["Put with SGLang's calls, 2 MiB", *cells[2:4]] for cells in calls if cells[0] == "SGLang put 2 MiB, 8 threads"]
+    slowest = max(calls[1:], key=lambda cells: float(cells[2] or 0))
+    work = slowest[0].partition(",")[0].replace("SGLang create-unlink", "create and delete an empty file")
+    lines.append([f"Slowest case: {work}", slowest[2], slowest[3] or "not measured"])
+    return {"headline": markdown_table(["Work", "With passthrough", "Without"], lines)}
 
 
 def library_block(results: str) -> dict[str, str]:
