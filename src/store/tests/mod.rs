@@ -158,7 +158,7 @@ impl Bench {
 
     /// Opens the store and waits for the start's background work, which could otherwise run at any point in the test.
     fn open(&mut self) {
-        self.store = Some(open_store(&self.root(), &self.settings).unwrap());
+        self.store = Some(open_when_free(&self.root(), &self.settings).unwrap());
         while !crate::step::is_single_threaded() && *self.capacity.keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
