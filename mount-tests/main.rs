@@ -34,6 +34,7 @@ mod operators;
 mod peer;
 mod quickstart;
 mod readme;
+mod recipe;
 mod removal;
 #[cfg(feature = "failpoints")]
 mod rest;
