@@ -545,6 +545,13 @@ impl Mount {
         self.status()[name].as_u64().unwrap_or_else(|| panic!("status has no number {name}"))
     }
 
+    /// How many values the daemon has published.
+    pub(crate) fn publications(&self) -> u64 {
+        let metrics = fs::read_to_string(self.mnt.join(".fencefs/metrics")).unwrap();
+        let count = metrics.lines().find_map(|line| line.strip_prefix("fencefs_publications_total "));
+        count.unwrap().parse().unwrap()
+    }
+
     /// Whether the kernel can invalidate all entries at once. If not, reports the test as skipped.
     #[cfg(feature = "failpoints")]
     pub(crate) fn kernel_has_epochs(&self) -> bool {

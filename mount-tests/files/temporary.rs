@@ -14,16 +14,6 @@ fn without_timer(builder: Builder) -> Builder {
     builder.arg("--defer-temp-files").env("FAILPOINTS", "close.overdue=pause")
 }
 
-fn publications(m: &Mount) -> u64 {
-    let metrics = fs::read_to_string(m.mnt.join(".fencefs/metrics")).unwrap();
-    metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("fencefs_publications_total "))
-        .unwrap()
-        .parse()
-        .unwrap()
-}
-
 fn staged_files(m: &Mount) -> usize {
     fs::read_dir(m.store.join("data/.staging")).unwrap().count()
 }
@@ -33,9 +23,9 @@ fn the_rename_publishes_a_closed_file_for_good() {
     each_with(without_timer, |m| {
         for (n, value) in ["first", "replaced"].into_iter().enumerate() {
             fs::write(m.key("k.tmp"), value).unwrap();
-            assert_eq!(publications(m), n as u64);
+            assert_eq!(m.publications(), n as u64);
             fs::rename(m.key("k.tmp"), m.key("k")).unwrap();
-            assert_eq!(publications(m), n as u64 + 1);
+            assert_eq!(m.publications(), n as u64 + 1);
             m.shell(&format!("[ $(cat $M/k) = {value} ]; [ $(ls $M) = k ]")).ok();
         }
         assert!(wait_until(PATIENCE, || staged_files(m) == 0), "files made ahead stay");
@@ -64,9 +54,9 @@ fn whoever_uses_a_closed_file_finds_it() {
         .enumerate()
         {
             fs::create_dir(m.key(n.to_string())).unwrap();
-            let before = publications(m);
+            let before = m.publications();
             fs::write(m.key(format!("{n}/k.tmp")), "data").unwrap();
-            assert_eq!(publications(m), before, "{uses}");
+            assert_eq!(m.publications(), before, "{uses}");
             m.shell(&format!("d=$M/{n}; f=$d/k.tmp; {uses}")).ok();
         }
     });

@@ -26,24 +26,14 @@ fn now() -> u64 {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap().as_nanos() as u64
 }
 
-fn publications(m: &Mount) -> u64 {
-    let metrics = fs::read_to_string(m.mnt.join(".fencefs/metrics")).unwrap();
-    metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("fencefs_publications_total "))
-        .unwrap()
-        .parse()
-        .unwrap()
-}
-
 /// Makes one removal at any host. On a single host, its acceptance is enough.
 fn remove(hosts: &[Mount], random: &mut Random) -> (&'static str, Call) {
     let host = &hosts[random.next() as usize % hosts.len()];
     let (scope, prefix) = SCOPES[random.next() as usize % SCOPES.len()];
     let wait = if hosts.len() > 1 || random.next().is_multiple_of(2) { " wait=60s" } else { "" };
-    let before = publications(host);
+    let before = host.publications();
     assert!(
-        wait_until(PATIENCE, || publications(host) >= before + PUTS_BETWEEN),
+        wait_until(PATIENCE, || host.publications() >= before + PUTS_BETWEEN),
         "the clients store nothing"
     );
     let begun = now();
