@@ -100,13 +100,23 @@ impl EtcdLedger {
         let Some(row) = row.one().filter(|_| self.before_joining.get().is_none()) else { return Ok(()) };
         let first = rows::record::<StorageRow>(row)?.first;
         let mut before = Applied::default();
-        for entry in &floors.kvs {
-            let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
+        for (scope, latest) in self.latest_removals(floors)?.scopes() {
             // A floor above `first` is pending or applied here. It hides an earlier one, which was at most `first`.
-            before.advance(&scope, rows::to_floor(entry)?.0.highest().min(first));
+            before.advance(&scope, latest.min(first));
         }
         self.before_joining.get_or_init(|| before);
         Ok(())
+    }
+
+    /// Each scope's latest removal, from the ledger's floors.
+    pub(super) fn latest_removals(&self, floors: &RangeResponse) -> Result<Applied> {
+        let mut removed = Applied::default();
+        for entry in &floors.kvs {
+            if let Some(scope) = self.parse_key("floor", entry, keys::to_scope) {
+                removed.advance(&scope, rows::to_floor(entry)?.0.highest());
+            }
+        }
+        Ok(removed)
     }
 
     /// The latest removals that the fleet had when the daemon's store joined it.
@@ -335,12 +345,7 @@ impl EtcdLedger {
     }
 
     /// What a key names behind its kind; none where it is not the ledger's.
-    pub(super) fn parse_key<T>(
-        &self,
-        kind: &str,
-        entry: &KeyValue,
-        parse: impl Fn(&str) -> Option<T>,
-    ) -> Option<T> {
+    fn parse_key<T>(&self, kind: &str, entry: &KeyValue, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
         let named = self.keys.rest(kind, &entry.key.0).and_then(parse);
         if named.is_none() {
             self.pass_over(entry);

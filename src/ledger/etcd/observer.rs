@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{EtcdLedger, keys, rows};
+use super::{EtcdLedger, rows};
 use crate::error::Result;
 use crate::ledger::markers::Applied;
 use crate::scope::Generation;
@@ -18,12 +18,6 @@ impl EtcdLedger {
         let [floors, storages] = self.read([self.keys.all("floor"), self.keys.all("storage").counted()])?;
         // The fleet's size sets the pace of the polls.
         self.size.store(usize::try_from(storages.count.0).unwrap_or(0), Ordering::Relaxed);
-        let mut removed = Applied::default();
-        for entry in &floors.kvs {
-            if let Some(scope) = self.parse_key("floor", entry, keys::to_scope) {
-                removed.advance(&scope, rows::to_floor(entry)?.0.highest());
-            }
-        }
-        Ok(Some((highest, removed)))
+        Ok(Some((highest, self.latest_removals(&floors)?)))
     }
 }
