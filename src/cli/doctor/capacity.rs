@@ -29,11 +29,8 @@ pub(super) fn drive(
     let facts = format!("{} on {} at {at}, {free} of {size} free", drive.fstype, drive.source.display());
     let node = Node::around(mounts);
     let is_root_disk = node.root_device == Some(drive.device);
-    let is_unguarded = |live: &Live| {
-        live.status.options.is_some()
-            && !live.is_one_tenant()
-            && live.option("--require-drive").is_none_or(str::is_empty)
-    };
+    let is_unguarded =
+        |live: &Live| live.status.options.is_some() && !live.is_one_tenant() && !live.requires_drive();
     let own_drive = "put the store on a drive of its own, with ext4 or XFS";
     Some(if drive.is_read_only {
         problem(format!("{facts}: it is read-only"), "see the kernel's log; repair it, and mount it again")

@@ -171,8 +171,7 @@ fn stand_in_options(live: &Live) -> Vec<Finding> {
         );
         found.push(finding.in_pod("set the chart's daemon.maxWait to 1s"));
     }
-    let requires_drive = live.option("--require-drive").is_some_and(|drive| !drive.is_empty());
-    if requires_drive && live.option("--serve-without-drive").is_none() {
+    if live.requires_drive() && live.option("--serve-without-drive").is_none() {
         found.push(warning(
             "no --serve-without-drive: engines cannot start while the drive is dead",
             "add --serve-without-drive, which needs --supervise, and reload",

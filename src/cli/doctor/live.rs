@@ -21,6 +21,11 @@ impl Live<'_> {
         self.status.option(name)
     }
 
+    /// Whether `--require-drive` names a drive. The unit passes an empty one for a store on the root disk.
+    pub(super) fn requires_drive(&self) -> bool {
+        self.option("--require-drive").is_some_and(|drive| !drive.is_empty())
+    }
+
     /// Whether the mount shows a single tenant, whose status has that tenant's sizes.
     pub(super) fn is_one_tenant(&self) -> bool {
         self.mount.root != Path::new("/") || self.option("--tenant").is_some()
