@@ -43,6 +43,14 @@ minReadySeconds: 10
 {{- list $name (index . 3) | compact | join "@" | quote -}}
 {{- end }}
 
+{{/* A container's image and pull policy, from a list of the root context and the image. */}}
+{{- define "fencefs.imageFields" -}}
+image: {{ index . 1 }}
+{{- with (index . 0).Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- end }}
+
 {{/*
 Runs a command of fencefs-csi that 0.5.0 lacks, from a list of the root context, the image and the command.
 A digest, or a tag of the user's own, may name an image of 0.5.0. The command then goes into a variable that 0.5.0
@@ -51,10 +59,7 @@ ignores. That version idles as a driver that nobody calls, unless the list goes 
 {{- define "fencefs.run" -}}
 {{- $root := index . 0 -}}
 {{- $version := index . 1 | trimAll `"` | regexFind `:(0|[1-9]\d?)(\.(0|[1-9]\d?)){2}$` | trimPrefix ":" -}}
-image: {{ index . 1 }}
-{{- with $root.Values.image.pullPolicy }}
-imagePullPolicy: {{ . }}
-{{- end }}
+{{ include "fencefs.imageFields" (list $root (index . 1)) }}
 {{- if and $version (semverCompare (print ">=0.6.0, <=" $root.Chart.AppVersion) $version) }}
 args: {{ index . 2 | splitList " " | toJson }}
 {{- else }}
@@ -237,10 +242,7 @@ A CPU limit that equals the request would make the pod Guaranteed, and its weigh
 {{- define "fencefs.driveContainer" -}}
 {{- $root := index . 0 -}}
 - name: {{ index . 1 }}
-  image: {{ include "fencefs.driverImage" $root }}
-  {{- with $root.Values.image.pullPolicy }}
-  imagePullPolicy: {{ . }}
-  {{- end }}
+  {{- include "fencefs.imageFields" (list $root (include "fencefs.driverImage" $root)) | nindent 2 }}
   args:
     {{- range slice . 2 }}
     - {{ . }}

@@ -85,10 +85,7 @@ spec:
       containers:
         - name: binder
           {{- if .Values.sharedOnly }}
-          image: {{ include "fencefs.driverImage" . }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "fencefs.imageFields" (list . (include "fencefs.driverImage" .)) | nindent 10 }}
           # No node binds claims, so an image without this command must fail.
           args: [bind-claims]
           {{- else }}

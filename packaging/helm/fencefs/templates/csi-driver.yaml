@@ -142,10 +142,7 @@ spec:
       {{- end }}
       containers:
         - name: driver
-          image: {{ include "fencefs.driverImage" . }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "fencefs.imageFields" (list . (include "fencefs.driverImage" .)) | nindent 10 }}
           args:
             - --endpoint=unix:///csi/csi.sock
             - --mount=/srv/fencefs/mnt
@@ -174,10 +171,7 @@ spec:
             - {name: pod-logs, mountPath: /node/var/log/pods, readOnly: true}
             {{- end }}
         - name: registrar
-          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag .Values.sidecars.registrarDigest) }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "fencefs.imageFields" (list . (include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag .Values.sidecars.registrarDigest))) | nindent 10 }}
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $kubelet }}/plugins/csi.fencefs/csi.sock
@@ -189,10 +183,7 @@ spec:
             - {name: registration, mountPath: /registration}
         {{- if not .Values.sharedOnly }}
         - name: provisioner
-          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-provisioner" .Values.sidecars.provisionerTag .Values.sidecars.provisionerDigest) }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "fencefs.imageFields" (list . (include "fencefs.image" (list .Values.sidecars.registry "csi-provisioner" .Values.sidecars.provisionerTag .Values.sidecars.provisionerDigest))) | nindent 10 }}
           args:
             - --csi-address=/csi/csi.sock
             - --node-deployment

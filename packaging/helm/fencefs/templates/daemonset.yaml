@@ -49,10 +49,7 @@ spec:
         {{- $resources := include "fencefs.resources" (.Values.helpers).resources | fromJson }}
         # Does nothing, but its limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
         - name: cpu-weight
-          image: {{ include "fencefs.driverImage" . }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "fencefs.imageFields" (list . (include "fencefs.driverImage" .)) | nindent 10 }}
           args: [--version]
           {{- $memory := ternary $resources.requests.memory "128Mi" (gt (include "fencefs.number" $resources.requests.memory | float64) 128e6) }}
           resources: {{ merge $resources (dict "limits" (dict "memory" $memory)) | toJson }}
@@ -66,10 +63,7 @@ spec:
       # A second container could make this pod unready, and a rollout deletes an unready pod together with its mount.
       containers:
         - name: fencefs
-          image: {{ include "fencefs.daemonImage" . }}
-          {{- with .Values.image.pullPolicy }}
-          imagePullPolicy: {{ . }}
-          {{- end }}
+          {{- include "fencefs.imageFields" (list . (include "fencefs.daemonImage" .)) | nindent 10 }}
           args:
             - mount
             - --foreground
