@@ -118,7 +118,7 @@ fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setu
     let seeds = match (number_from("FENCEFS_TEST_SEED"), duration) {
         (Some(seed), None) => seed..=seed,
         (first, Some(_)) => first.unwrap_or_else(|| crate::os::Timespec::now().millis())..=u64::MAX,
-        (None, None) => usual,
+        (None, None) => usual.clone(),
     };
     let (begin, first) = (Instant::now(), *seeds.start());
     let mut count = 0;
@@ -135,7 +135,10 @@ fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setu
         count += 1;
     }
     eprintln!("{count} seeds from {first} on, of {STEPS_PER_SEED} steps each, in {:.0?}", begin.elapsed());
+    let rare = skips::rarely_run();
     eprint!("{}", skips::take_report());
+    // The settings of a few seeds can excuse a check throughout.
+    assert!(count < usual.count() || rare.is_empty(), "these checks are nearly always excused: {rare:?}");
 }
 
 #[test]

@@ -3,6 +3,9 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+/// A check must run at least once for this many excuses.
+const EXCUSES_FOR_A_RUN: u64 = 9;
+
 #[derive(Default)]
 struct Count {
     ran: u64,
@@ -24,6 +27,13 @@ pub(super) fn is_excused(check: &'static str, excuses: &[(bool, &'static str)]) 
         }
     });
     excuse.is_some()
+}
+
+/// The checks that were nearly always excused.
+pub(super) fn rarely_run() -> Vec<&'static str> {
+    let is_rare = |count: &Count| count.skipped.values().sum::<u64>() > count.ran * EXCUSES_FOR_A_RUN;
+    COUNTS
+        .with_borrow(|counts| counts.iter().filter(|(_, it)| is_rare(it)).map(|(check, _)| *check).collect())
 }
 
 /// Describes the counts with one line for each check, and resets them.
