@@ -135,7 +135,7 @@ impl Fs {
             Some(other) => self.inodes.exchange_nodes([id, other], rename)?,
             None => self.inodes.move_node(id, to, rename)?,
         }
-        self.move_writes(change)?;
+        self.note_moved_writes(change);
         // Another process has published a value under the old name, which the caller's own replaces.
         own.map(|writing| self.publish(&writing, true)).transpose()?;
         self.cache.listing_changed(from.dir);
@@ -186,7 +186,12 @@ impl Fs {
             // Another thread's close published it under its old name meanwhile.
             self.rename_key(who, change)?;
         }
-        self.move_writes(change)
+        // No key was renamed, so the store has not moved the name's other writers.
+        for other in self.writes.at(change.from.dir, &*change.from.name) {
+            self.store.retarget(&other.staged.lock(), change.to.dir, &change.to.name)?;
+        }
+        self.note_moved_writes(change);
+        Ok(())
     }
 
     fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
@@ -195,12 +200,18 @@ impl Fs {
         Ok(())
     }
 
-    /// Has the writes for a renamed key follow it, and discards those for the key that it has replaced.
-    fn move_writes(&self, Move { from, to, how }: Move) -> Result<()> {
-        let (moved, replaced) = (self.writes.at(from.dir, &*from.name), self.writes.at(to.dir, &*to.name));
-        for writing in replaced {
-            if how == RenameHow::Exchange { self.retarget(&writing, from)? } else { self.discard(&writing) }
+    /// Notes that the writes for a renamed key have followed it, and discards those for the key that it has replaced.
+    fn note_moved_writes(&self, Move { from, to, how }: Move) {
+        let moved = self.writes.at(from.dir, &*from.name);
+        for writing in self.writes.at(to.dir, &*to.name) {
+            if how == RenameHow::Exchange {
+                writing.step(Event::Renamed(from.clone()));
+            } else {
+                self.discard(&writing);
+            }
         }
-        moved.iter().try_for_each(|writing| self.retarget(writing, to))
+        for writing in moved {
+            writing.step(Event::Renamed(to.clone()));
+        }
     }
 }

@@ -13,7 +13,7 @@ use crate::config::limits;
 use crate::long_step::{LongStep, Phase};
 use crate::store::Store;
 use crate::store::evict::Slot;
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::{Condvar, Mutex, MutexGuard};
 
 /// An index with at most this many nodes is checked after every change.
 const SMALL: usize = 64;
@@ -72,6 +72,13 @@ impl Guard<'_> {
         Guard::verify(&mut guard);
         if let Some(index) = guard.index.take() {
             MutexGuard::unlock_fair(index);
+        }
+    }
+
+    /// Releases the lock until `signal` is notified.
+    pub(in crate::store) fn wait(guard: &mut Self, signal: &Condvar) {
+        if let Some(index) = &mut guard.index {
+            signal.wait(index);
         }
     }
 

@@ -10,6 +10,7 @@ mod batches;
 pub(super) mod bulk;
 pub(super) mod check;
 pub mod children;
+mod departures;
 pub(super) mod directory_tally;
 pub(super) mod expiry;
 pub(super) mod grants;
@@ -82,6 +83,8 @@ pub struct Index {
     pub(in crate::store) held_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
+    /// The evictions that are under way.
+    pub(super) departures: departures::Departures,
     /// Directory counts by tenant number, for the tenants that have directories.
     pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that have a time to live.
@@ -147,6 +150,7 @@ impl Index {
             pinned_bytes: 0,
             held_bytes: 0,
             order,
+            departures: Default::default(),
             directories: HashMap::new(),
             deadlines: Deadlines::default(),
             retentions: Default::default(),

@@ -161,6 +161,7 @@ impl Index {
             Some(id) == except.protect
                 || except.skip.contains(&id)
                 || except.chosen.contains(&id)
+                || index.is_leaving(id)
                 || except.frees_disk && (is_elsewhere || index.is_open(id))
         };
         let judge = |index: &Index, slot| {
@@ -173,7 +174,8 @@ impl Index {
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;
         let mut chosen_bytes = BytesByTenant::new();
-        for node in except.chosen.iter().filter_map(|id| self.linked(*id).ok()) {
+        let chosen = except.chosen.iter().filter(|id| !self.is_leaving(**id)).chain(&self.departures.victims);
+        for node in chosen.filter_map(|id| self.linked(*id).ok()) {
             *chosen_bytes.entry(node.tenant).or_default() += node.blocks * 512;
         }
         let is_protected = |index: &Index, slot| {
@@ -240,6 +242,7 @@ impl Index {
         most: usize,
         goes: impl Fn(Slot) -> bool,
     ) -> Option<Slot> {
+        let most = most.saturating_add(self.departures.victims.len());
         let find_in = |number| self.order.set_aside_of(number).take(most).find(|slot| goes(*slot));
         if tenant.is_some() || self.order.set_aside_len() == 0 {
             return tenant.and_then(find_in);
@@ -250,7 +253,7 @@ impl Index {
 
     /// Returns whether evicting a key would take its tenant below its reserve.
     pub(in crate::store) fn is_reserved(&self, slot: Slot) -> bool {
-        self.is_reserved_without(slot, 0)
+        self.is_reserved_without(slot, self.leaving(Some(self.at(slot).tenant)).bytes)
     }
 
     /// [`Index::is_reserved`] once the tenant has lost `gone_bytes`.

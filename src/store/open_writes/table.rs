@@ -208,6 +208,17 @@ impl Writes {
         written.staged.iter().filter(|(_, w)| under(w)).map(|(name, w)| (name.clone(), w.node)).collect()
     }
 
+    /// The nodes of a tenant's staged values.
+    pub(in crate::store) fn staged_in(&self, tenant: u32) -> Vec<NodeId> {
+        self.written
+            .lock()
+            .staged
+            .values()
+            .filter(|w| w.tenant_epoch.number == tenant)
+            .map(|w| w.node)
+            .collect()
+    }
+
     /// The values that are being edited in place.
     pub(in crate::store) fn edited(&self) -> Vec<Edit> {
         let now = Instant::now();

@@ -19,6 +19,8 @@ enum Cover {
     /// The state of the pending directory rename.
     Relocation,
     All,
+    /// The two shards of a rename, or one shard given twice.
+    Shards([u16; 2]),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +38,7 @@ impl Lock {
         self.tenant == other.tenant
             && match (self.cover, other.cover) {
                 (Cover::Keys(ours), Cover::Keys(theirs)) => ours.iter().any(|key| theirs.contains(key)),
+                (Cover::Shards(ours), Cover::Shards(theirs)) => ours.iter().any(|it| theirs.contains(it)),
                 (Cover::All, _) | (_, Cover::All) => true,
                 (ours, theirs) => ours == theirs,
             }
@@ -131,6 +134,20 @@ impl KeyLocks {
         let is_directory = from.kind == RecordKind::Directory;
         let cover = if is_directory { Cover::All } else { Cover::Keys([from.name, to.name]) };
         self.take(Lock { tenant: tenant_epoch.number, cover })
+    }
+}
+
+/// Locks by shard, which keep a wait for the disk out of the kernel's lock for renames.
+///
+/// Linux holds one mutex for the whole filesystem during a rename between directories. Under it, the rename waits for
+/// the look-ups in both directories, and looks its names up. So a rename does both beforehand, under this lock.
+#[derive(Default)]
+pub(super) struct ShardLocks(KeyLocks);
+
+impl ShardLocks {
+    pub(super) fn lock(&self, tenant_epoch: &TenantEpoch, digests: [Digest; 2]) -> KeyGuard<'_> {
+        let cover = Cover::Shards(digests.map(|digest| tenant_epoch.shards.of(digest)));
+        self.0.take(Lock { tenant: tenant_epoch.number, cover })
     }
 }
 

@@ -30,7 +30,7 @@ use super::legacy::Attached;
 use super::report::errors::Errors;
 use super::report::events::Events;
 use crate::os::{Dir, Handles, Pace, Timespec};
-use key_locks::KeyLocks;
+use key_locks::{KeyLocks, ShardLocks};
 
 /// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
 const BRIEF_OPEN: Duration = Duration::from_micros(40);
@@ -38,6 +38,7 @@ const BRIEF_OPEN: Duration = Duration::from_micros(40);
 /// The state that only [`Records`] uses.
 pub(super) struct RecordsState {
     keys: KeyLocks,
+    shards: ShardLocks,
     handles: Handles,
     /// Tracks whether recent opens by file handle were fast enough to have been served from memory.
     pace: Pace,
@@ -50,7 +51,14 @@ impl RecordsState {
     /// `stopped_at` is when the checkpoint was written.
     pub(super) fn new(data: &Dir, stopped_at: Timespec, attached: Option<Attached>) -> Self {
         let (handles, pace) = (Handles::on(data), Pace::new(BRIEF_OPEN));
-        RecordsState { keys: KeyLocks::default(), handles, pace, stopped_at, attached }
+        RecordsState {
+            keys: KeyLocks::default(),
+            shards: ShardLocks::default(),
+            handles,
+            pace,
+            stopped_at,
+            attached,
+        }
     }
 }
 

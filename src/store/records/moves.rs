@@ -82,7 +82,12 @@ impl Records<'_> {
             step!("rename.move");
             if new.digest != old.digest {
                 let known = self.has_record(target);
-                let source = SourceFile { dir: &from, name: &old.digest.to_string(), inode: ino };
+                let source = SourceFile {
+                    dir: &from,
+                    name: &old.digest.to_string(),
+                    inode: ino,
+                    digest: Some(old.digest),
+                };
                 self.put_in_place(source, tenant_epoch, new, &to, known)?;
                 tenant_epoch.known.take(old.digest, ino);
             }
@@ -157,7 +162,7 @@ impl Records<'_> {
             let to = self.ensure_shard(tenant_epoch, new.digest)?;
             let Attr { blocks, ino, .. } = os::stat(&copy)?;
             let known = self.has_record(target) || new.digest == old.digest;
-            let source = SourceFile { dir: self.disk.staging(), name, inode: ino };
+            let source = SourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
             self.put_in_place(source, tenant_epoch, new, &to, known)?;
             Ok((to, blocks))
         })?;

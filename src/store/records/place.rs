@@ -19,6 +19,8 @@ pub(in crate::store) struct SourceFile<'a> {
     pub(in crate::store) dir: &'a Dir,
     pub(in crate::store) name: &'a str,
     pub(in crate::store) inode: u64,
+    /// The digest that the file has now, unless it is in staging.
+    pub(in crate::store) digest: Option<Digest>,
 }
 
 impl Records<'_> {
@@ -75,31 +77,34 @@ impl Records<'_> {
         shard: &Dir,
         known: bool,
     ) -> Result<()> {
-        let SourceFile { dir: from, name, inode } = source;
+        let SourceFile { dir: from, name, inode, digest } = source;
         let canonical = place.digest.to_string();
-        let rename_into = |shard: &Dir, how| from.rename(name, shard, &canonical, how);
-        if !known {
-            match rename_into(shard, RenameHow::NoReplace) {
-                Err(e) if e.kind() == Kind::Exists => self.displace(tenant_epoch, place, shard)?,
-                Err(e) if e.kind() == Kind::NotFound => {}
-                Err(e) => return Err(e),
-                Ok(()) => {
-                    tenant_epoch.known.add(place.digest, inode);
-                    return Ok(());
-                }
-            }
+        let rename_into = |shard: &Dir| from.rename(name, shard, &canonical, RenameHow::Replace);
+        let _shards = self.state.shards.lock(tenant_epoch, [digest.unwrap_or(place.digest), place.digest]);
+        let mut old = shard.stat(&canonical)?;
+        if old.is_some() && !known {
+            self.displace(tenant_epoch, place, shard)?;
+            old = shard.stat(&canonical)?;
         }
-        let old = shard.stat(&canonical)?;
-        match rename_into(shard, RenameHow::Replace) {
+        // An open file's blocks are freed at its close, and so not under the kernel's lock for renames.
+        let _replaced = old.filter(|old| old.blocks > 0).map(|_| shard.open_known(&canonical));
+        match rename_into(shard) {
             // The empty shard was pruned meanwhile to free space, so create it again.
             Err(e) if e.kind() == Kind::NotFound => {
-                rename_into(&*self.ensure_shard(tenant_epoch, place.digest)?, RenameHow::Replace)?;
+                rename_into(&*self.ensure_shard(tenant_epoch, place.digest)?)?;
             }
             done => done?,
         }
         old.into_iter().for_each(|old| tenant_epoch.known.take(place.digest, old.ino));
         tenant_epoch.known.add(place.digest, inode);
         Ok(())
+    }
+
+    /// Brings the part of its shard that a key's record will enter into the kernel's cache.
+    pub(in crate::store) fn read_target(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
+        let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else { return Ok(()) };
+        let _shard = self.state.shards.lock(tenant_epoch, [place.digest; 2]);
+        shard.stat(place.digest.to_string()).map(drop)
     }
 
     fn displace(&self, tenant_epoch: &TenantEpoch, place: &RecordPath, shard: &Dir) -> Result<()> {
@@ -164,6 +169,7 @@ impl Records<'_> {
     pub(super) fn delete_locked(&self, locked: &LockedKey<'_>) -> Result<Applied<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         let digest = place.on_disk(tenant_epoch).digest;
+        let _shard = self.state.shards.lock(tenant_epoch, [digest; 2]);
         if let Some(shard) = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest))
             && let Some(attr) = shard.stat(digest.to_string())?
             && self.index.lock().linked(id).is_ok_and(|node| node.stamp == Stamp::of(&attr))

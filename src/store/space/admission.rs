@@ -1,154 +1,180 @@
-//! Admits a put under the limits. A put that cannot fit beside the unevictable bytes evicts nothing, and one
-//! that can fit waits for room that is about to come.
+//! Decides the next step of a put that needs room. `make_room.rs` gathers the facts, and acts.
+//!
+//! A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for room that is
+//! about to come.
 
-use super::Capacity;
 use super::limit::{Level, Limit};
-use super::relief::RoomFor;
-use super::room::{End, Evictor};
-use super::unevictable::{Obstacle, Put};
-use crate::at_once::may_block;
-use crate::config::limits;
-use crate::error::{Error, Kind, Result};
-use crate::store::index::Index;
-use crate::store::index::tenant_entry::Usage;
+use super::tally::{Obstacle, Tally};
 
-/// A quota in which eviction alone is not sure to make room.
+/// One limit, as a put finds it.
 #[derive(Debug, Clone, Copy)]
-struct Misfit {
-    level: Level,
-    obstacle: Obstacle,
-    missing_bytes: u64,
-    used_bytes: u64,
+pub(super) struct Room {
+    pub(super) level: Level,
+    pub(super) used: u64,
+    /// What is in the put's way. It is missing if the limit is no quota, or if nothing is in the way.
+    pub(super) tally: Option<Tally>,
+    /// The reserve within which the put may pass this limit.
+    pub(super) reserve: Option<Reserve>,
 }
 
-impl Capacity<'_> {
-    /// Evicts until every limit in `levels` is at or below its target, then calls `admit` while the index is
-    /// still locked, so that no other writer takes the room.
-    ///
-    /// A put may pass a limit of the disk, and the keeper then evicts the rest. It may also pass the store's
-    /// quota if it is within its reserve, and any limit that only retained keys keep from its target.
-    pub(super) fn with_levels<T, const N: usize>(
-        &self,
-        mut levels: [Option<Level>; N],
-        put: Put,
-        adds: Usage,
-        admit: impl FnOnce(&mut Index) -> T,
-    ) -> Result<T> {
-        let by = Evictor::Writer { tenant: put.tenant, replaces: put.replaces, adds };
-        let mut pauses = 0..limits::PUBLICATION_PAUSES;
-        loop {
-            let mut index = self.index.lock();
-            let misfits =
-                levels.iter().flatten().filter_map(|level| self.misfit(&index, *level, put, adds.bytes));
-            // A value that is too large for both quotas gets the store's error.
-            let misfit = misfits.min_by_key(|it| {
-                (it.obstacle, it.obstacle == Obstacle::Protected && it.level.limit != Limit::Quota)
-            });
-            let lacking = levels.into_iter().flatten().find(|level| level.lacking(&index) > 0);
-            let Some(level) = misfit.map(|it| it.level).or(lacking) else { return Ok(admit(&mut index)) };
-            drop(index);
-            if self.is_sure_to_fail(level, misfit, put, adds) {
-                return Err(self.no_room_under(level));
-            }
-            may_block("eviction")?;
-            let (level, end) = match misfit.and_then(|misfit| self.pass_obstacle(misfit, put)) {
-                Some(end) => (level, end),
-                None => {
-                    let level = lacking.unwrap_or(level);
-                    (level, self.evict_to(self.unless_futile(level, RoomFor::Writing), by).end)
-                }
-            };
-            if level.limit.is_of_disk() || end == End::MayPass {
-                levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
-                self.wake_keeper();
-            } else if end == End::RoomComes && pauses.next().is_some() {
-                stall!("reserve.pause");
-                std::thread::sleep(limits::PUBLICATION_PAUSE);
-            } else if end != End::Enough {
-                return Err(self.no_room_under(level));
-            }
-        }
-    }
+/// The writer's reserve, and what is in the put's way within its tenant.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reserve {
+    pub(super) bytes: u64,
+    pub(super) tally: Tally,
+}
 
-    /// The firmest obstacle that keeps a put of `bytes` out of a quota.
-    fn misfit(&self, index: &Index, level: Level, put: Put, bytes: u64) -> Option<Misfit> {
-        let limit = level.limit;
-        if limit.counts_keys() || limit.is_of_disk() {
-            return None;
-        }
-        let used_bytes = limit.used(index);
-        let excess_bytes = used_bytes.saturating_add(bytes).saturating_sub(level.size);
-        if excess_bytes == 0 || limit == Limit::Quota && self.can_evict_freely(index, put, excess_bytes) {
-            return None;
-        }
-        let misfits = Obstacle::WEAKEST_FIRST.into_iter().map(|obstacle| Misfit {
-            level,
-            obstacle,
-            used_bytes,
-            missing_bytes: self.missing_bytes(index, level, put, bytes, obstacle),
-        });
-        let never_fits = misfits.clone().next_back().filter(|it| it.missing_bytes > 0);
-        never_fits.or_else(|| misfits.take_while(|it| it.missing_bytes > 0).last())
+/// What a put does about a limit that has no room for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Remedy {
+    Evict,
+    /// The put evicts only if it finds so many bytes in whole keys above other tenants' reserves.
+    TakeSurplus {
+        bytes: u64,
+    },
+    Wait,
+    /// The put removes empty directories. If there are none, it fails unless it `may_evict` to empty some.
+    ReclaimDirectories {
+        may_evict: bool,
+    },
+    Refuse,
+}
+
+impl Room {
+    pub(super) fn is_lacking(&self) -> bool {
+        self.used > self.level.target
     }
 
     /// The room that a put of `bytes` would still lack if only `obstacle` and the firmer ones were left.
-    fn missing_bytes(&self, index: &Index, level: Level, put: Put, bytes: u64, obstacle: Obstacle) -> u64 {
-        let unevictable = self.unevictable_bytes(index, level.limit, put, obstacle);
-        let most = level.size.saturating_add(index.retained_of(level.limit));
+    fn missing_bytes(&self, bytes: u64, obstacle: Obstacle) -> u64 {
+        let Some(tally) = self.tally else { return 0 };
+        if self.reserve.is_some_and(|it| it.tally.unevictable(obstacle).saturating_add(bytes) <= it.bytes) {
+            return 0;
+        }
+        let unevictable = tally.unevictable(obstacle);
+        let most = self.level.size.saturating_add(tally.retained);
         let missing = unevictable.saturating_add(bytes).saturating_sub(most);
-        let reserve = index.tenants[put.tenant as usize].guaranteed_bytes();
-        if missing > 0 && level.limit == Limit::Quota && reserve > 0 {
-            let own = self.unevictable_bytes(index, Limit::TenantQuota(put.tenant), put, obstacle);
-            if own.saturating_add(bytes) <= reserve {
-                return 0;
-            }
-        }
-        // Under a quota that is far exceeded, a put that will fit one day need only reach its own target.
-        if obstacle == Obstacle::Protected {
-            missing
-        } else {
-            missing.min(unevictable.saturating_sub(level.target))
+        match obstacle {
+            Obstacle::Protected => missing,
+            // Under a quota that is far exceeded, a put that will fit one day need only reach its own target.
+            _ => missing.min(unevictable.saturating_sub(self.level.target)),
         }
     }
+}
 
-    /// Returns whether neither eviction nor a wait could help. It blocks for nothing, so any close can ask it.
-    fn is_sure_to_fail(&self, level: Level, misfit: Option<Misfit>, put: Put, adds: Usage) -> bool {
-        match misfit {
-            Some(Misfit { obstacle: Obstacle::Surplus, missing_bytes, used_bytes, .. }) => {
-                self.choose_surplus(put, missing_bytes, used_bytes) == Err(End::Lacking)
-                    && self.tenant_with_most_empty_directories(level.limit).is_none()
-            }
-            Some(misfit) => misfit.obstacle <= Obstacle::InUse,
-            None => level.limit == Limit::MaxKeys && self.is_out_of_keys(level, put, adds),
-        }
-    }
-
-    /// Deals with an obstacle that may give way. Returns `None` if the put may go on to evict.
-    fn pass_obstacle(&self, misfit: Misfit, put: Put) -> Option<End> {
-        let limit = misfit.level.limit;
-        match misfit.obstacle {
-            Obstacle::Passing => Some(End::RoomComes),
-            Obstacle::Surplus => match self.choose_surplus(put, misfit.missing_bytes, misfit.used_bytes) {
-                Err(End::Lacking) if self.reclaim_directories_for_room(limit) => Some(End::Enough),
-                victims => victims.map(|victims| self.evict_chosen(victims)).err(),
-            },
-            _ if self.reclaim_directories_for_room(limit) => Some(End::Enough),
-            // A client may use a directory at any moment, so no reserve is given up in order to empty one.
-            Obstacle::Directories if self.index.lock().tenants[put.tenant as usize].reserve_bytes == 0 => {
-                None
-            }
-            _ => Some(End::Lacking),
-        }
-    }
-
-    fn no_room_under(&self, level: Level) -> Error {
-        const BESIDE: &str = "beside the pinned, reserved and open data that cannot be evicted";
-        let Some(number) = level.limit.tenant() else {
-            return self.no_space(&format!("the value does not fit {BESIDE}"));
+/// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
+pub(super) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool) -> Option<(&Room, Remedy)> {
+    for obstacle in Obstacle::FIRMEST_FIRST {
+        let mut blocked = rooms.iter().filter(|room| room.missing_bytes(bytes, obstacle) > 0);
+        let room = match obstacle {
+            // A value that is too large for both quotas gets the store's error.
+            Obstacle::Protected => blocked.min_by_key(|room| room.level.limit != Limit::Quota),
+            _ => blocked.next(),
         };
-        let tenant = self.index.lock().tenants[number as usize].home.tenant.clone();
-        let why =
-            format!("the value does not fit the quota of {} bytes of tenant {tenant}, {BESIDE}", level.size);
-        Error::new(Kind::TenantQuota, why)
+        let Some(room) = room else { continue };
+        let remedy = match obstacle {
+            Obstacle::Protected | Obstacle::InUse => Remedy::Refuse,
+            Obstacle::KeptDirectories => Remedy::ReclaimDirectories { may_evict: false },
+            // A client may use a directory at any moment, so no reserve is given up in order to empty one.
+            Obstacle::Directories => Remedy::ReclaimDirectories { may_evict: !has_reserve },
+            Obstacle::Passing => Remedy::Wait,
+            Obstacle::Surplus => Remedy::TakeSurplus { bytes: room.missing_bytes(bytes, obstacle) },
+        };
+        return Some((room, remedy));
+    }
+    rooms.iter().find(|room| room.is_lacking()).map(|room| (room, Remedy::Evict))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The bytes behind each obstacle, firmest first, and then the evictable ones.
+    type Content = [u64; 7];
+
+    /// Every content with fewer than `base` bytes of each kind.
+    fn contents(base: u64) -> impl Iterator<Item = Content> {
+        (0..base.pow(7)).map(move |number| std::array::from_fn(|kind| number / base.pow(kind as u32) % base))
+    }
+
+    fn tally(content: Content) -> Tally {
+        Tally::default().with_obstacles(0, |obstacle| content[..=obstacle as usize].iter().sum())
+    }
+
+    fn room(limit: Limit, size: u64, content: Content, bytes: u64) -> Room {
+        let level = Level { limit, size, target: size.saturating_sub(bytes) };
+        Room { level, used: content.iter().sum(), tally: Some(tally(content)), reserve: None }
+    }
+
+    fn remedy(rooms: &[Room], bytes: u64) -> Option<Remedy> {
+        next_step(rooms, bytes, false).map(|(_, remedy)| remedy)
+    }
+
+    /// Takes away one kind of bytes after another until the put fits, and returns what the last kind takes.
+    fn by_trying(content: Content, size: u64, bytes: u64, has_reserve: bool) -> Option<Remedy> {
+        let [_, _, kept_directories, directories, passing, surplus, evictable] = content;
+        let mut lacking = (content.iter().sum::<u64>() + bytes).saturating_sub(size);
+        for (freed, remedy) in [
+            (0, None),
+            (evictable, Some(Remedy::Evict)),
+            (surplus, Some(Remedy::TakeSurplus { bytes: lacking.saturating_sub(evictable) })),
+            (passing, Some(Remedy::Wait)),
+            (directories, Some(Remedy::ReclaimDirectories { may_evict: !has_reserve })),
+            (kept_directories, Some(Remedy::ReclaimDirectories { may_evict: false })),
+        ] {
+            if lacking <= freed {
+                return remedy;
+            }
+            lacking -= freed;
+        }
+        Some(Remedy::Refuse)
+    }
+
+    #[test]
+    fn a_put_gets_the_mildest_remedy_that_makes_room() {
+        for content in contents(3) {
+            for (size, bytes) in (0..=16).flat_map(|size| [(size, 1), (size, 3)]) {
+                let exact = room(Limit::Quota, size, content, bytes);
+                let sum = |obstacle| tally(content).unevictable(obstacle);
+                let bounded =
+                    Room { tally: Some(Tally::default().with_obstacles(exact.level.target, sum)), ..exact };
+                for (room, has_reserve) in [(exact, false), (bounded, true)] {
+                    let decided = next_step(&[room], bytes, has_reserve).map(|(_, remedy)| remedy);
+                    assert_eq!(decided, by_trying(content, size, bytes, has_reserve), "{room:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_put_evicts_for_one_quota_only_if_the_other_can_have_room_too() {
+        for (own, all) in contents(2).flat_map(|own| contents(2).map(move |all| (own, all))) {
+            let rooms = [room(Limit::TenantQuota(0), 2, own, 1), room(Limit::Quota, 2, all, 1)];
+            let alone = rooms.map(|room| remedy(&[room], 1));
+            let together = remedy(&rooms, 1);
+            let is_sure = |remedy: &Option<Remedy>| matches!(remedy, None | Some(Remedy::Evict));
+            assert!(alone.contains(&together), "{rooms:?}");
+            assert_eq!(together.is_none(), alone == [None, None], "{rooms:?}");
+            assert_eq!(is_sure(&together), alone.iter().all(is_sure), "{rooms:?}");
+            assert_eq!(together == Some(Remedy::Refuse), alone.contains(&Some(Remedy::Refuse)), "{rooms:?}");
+        }
+    }
+
+    #[test]
+    fn a_reserve_a_retention_or_a_lowered_quota_lets_a_put_go_on() {
+        for content in contents(2).filter(|content| content.iter().sum::<u64>() > 1) {
+            let full = room(Limit::Quota, 2, content, 1);
+            let reserve = Some(Reserve { bytes: 1, tally: Tally::default() });
+            assert_eq!(remedy(&[Room { reserve, ..full }], 1), Some(Remedy::Evict));
+
+            let mut retained = Tally::default();
+            retained.retained = content[0];
+            let retained = retained.with_obstacles(0, |obstacle| tally(content).unevictable(obstacle));
+            let decided = remedy(&[Room { tally: Some(retained), ..full }], 1);
+            assert_eq!(decided, by_trying(content, 2 + content[0], 1, false).or(Some(Remedy::Evict)));
+
+            let lowered = Room { level: Level { target: full.used, ..full.level }, ..full };
+            assert_eq!(remedy(&[lowered], 2), (content[0] > 0).then_some(Remedy::Refuse));
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::Capacity;
 use super::limit::Limit;
 use super::relief::RoomFor;
-use super::room::Evictor;
+use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};

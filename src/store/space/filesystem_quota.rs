@@ -18,7 +18,7 @@
 
 use super::Capacity;
 use super::limit::{Level, Limit};
-use super::room::Evictor;
+use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Result};

@@ -216,6 +216,27 @@ fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
 }
 
 #[test]
+fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
+    let bench = quiet(4);
+    let store = Arc::clone(&bench);
+    explore(300, move || {
+        let dir = default_dir(&store);
+        for name in [b"a", b"b", b"c", b"d"] {
+            put_in(&store, dir, name, &VALUE).unwrap();
+        }
+        let before = store.counters.evicted_keys();
+        let puts = [b"e", b"f", b"g"]
+            .map(|name| beside(&store, move |store| put_in(store, dir, name, &VALUE[..4000])));
+        for put in puts {
+            put.join().unwrap().unwrap();
+        }
+        assert_eq!(store.counters.evicted_keys() - before, 1);
+        assert_whole(&store);
+        store.capacity().evict_down_to(0);
+    });
+}
+
+#[test]
 fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);

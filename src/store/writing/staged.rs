@@ -16,7 +16,7 @@ use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::open_writes::StagedState;
 use crate::store::space::growth::Allocation;
 use crate::store::space::quota::HeldRoom;
-use crate::store::space::room::Evictor;
+use crate::store::space::victims::Evictor;
 
 /// The owner and permission bits of a new file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

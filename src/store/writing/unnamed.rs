@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use super::staged::{NamedBy, Owner, Staged};
 use crate::error::Result;
+use crate::os;
 use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::{NOWHERE, NodeId};
+use crate::store::record_file::RecordPath;
 
 impl Store {
     /// Stages a value without a name in the tenant of `dir`. It does not keep `dir` from being removed.
@@ -25,6 +27,27 @@ impl Store {
     ) -> Result<()> {
         self.retarget(staged, dir, name)?;
         (staged.opener, staged.named_by) = (client, NamedBy::Link);
+        Ok(())
+    }
+
+    /// Waits for the disk in place of the link of an unnamed value: reads its shard, and evicts for it.
+    pub(crate) fn prepare_to_link(&self, staged: &mut Staged, dir: NodeId, name: &[u8]) -> Result<()> {
+        let tenant_epoch = &Arc::clone(&staged.tenant_epoch);
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
+        let index = self.index.lock();
+        index.dir(dir)?;
+        if !staged.is_staged() || index.child(dir, name).is_some() {
+            return Ok(());
+        }
+        let key = index.key_in(dir, name)?;
+        let has_reserve = index.tenant_of(dir)?.guaranteed_bytes() > 0;
+        drop(index);
+        self.records().read_target(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
+        // The room is not kept, since an earlier link may need it. Others may take it too, so no reserve pays for it.
+        if !has_reserve {
+            self.hold_room(staged, &os::stat(&*staged.file)?)?;
+            staged.release_room();
+        }
         Ok(())
     }
 

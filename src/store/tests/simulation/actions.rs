@@ -10,7 +10,7 @@ use crate::config::{Declaration, DeclaredSettings, TenantsFile, limits};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::ledger::Pending;
-use crate::os::{self, RenameHow, SetTime, Timespec};
+use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::disk::superseded::OpeningStore;
 use crate::store::space::retention::SKIPPED_SECONDS;
@@ -43,22 +43,6 @@ fn write(file: &File, offset: usize, data: Data) -> Result<()> {
 }
 
 impl World<'_> {
-    /// Renames a key. As on a mount, the values that are being written for it follow it.
-    fn rename(&self, from: (NodeId, &[u8]), to: (NodeId, &[u8]), how: RenameHow) -> Result<()> {
-        let store = self.store();
-        store.rename(from, to, how)?;
-        for Writer { staged, .. } in self.writers.iter().flatten() {
-            let Ok((dir, name)) = store.last_place(staged.node()) else { continue };
-            let place = (dir, &name[..]);
-            if place == from {
-                store.retarget(staged, to.0, to.1)?;
-            } else if place == to && how == RenameHow::Exchange {
-                store.retarget(staged, from.0, from.1)?;
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn act(&mut self, op: &Op) -> Result<()> {
         let store = self.store().clone();
         let parent = |path: &Path| node(&store, &path.parent());
@@ -67,6 +51,9 @@ impl World<'_> {
                 let mut staged = self.stage(path, *data)?;
                 staged.pinned = *pinned;
                 if data.is_temporary() {
+                    if data.tag % 5 == 0 {
+                        store.prepare_to_link(&mut staged, parent(path)?, path.name())?;
+                    }
                     let attr = crate::os::stat(&**staged.file())?;
                     store.hold_room(&mut staged, &attr)?;
                     // A third of the values seem to have grown since their close.
@@ -82,7 +69,7 @@ impl World<'_> {
             Op::Edit { path, offset, data } => self.edit(path, *offset, *data),
             Op::Truncate { path, length } => store.truncate(node(&store, path)?, *length as u64),
             Op::Rename { from, to, how } => {
-                self.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how)
+                store.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how).map(drop)
             }
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
             Op::Supersede(path) => {

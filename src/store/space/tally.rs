@@ -1,4 +1,4 @@
-//! The bytes that eviction cannot take under a quota, or on the disk.
+//! The tally of the bytes that eviction cannot take, and the sums of room that follow from it.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -28,14 +28,69 @@ pub(super) enum Obstacle {
 }
 
 impl Obstacle {
-    pub(super) const WEAKEST_FIRST: [Obstacle; 6] = [
-        Obstacle::Surplus,
-        Obstacle::Passing,
-        Obstacle::Directories,
-        Obstacle::KeptDirectories,
-        Obstacle::InUse,
+    pub(super) const FIRMEST_FIRST: [Obstacle; 6] = [
         Obstacle::Protected,
+        Obstacle::InUse,
+        Obstacle::KeptDirectories,
+        Obstacle::Directories,
+        Obstacle::Passing,
+        Obstacle::Surplus,
     ];
+}
+
+/// The bytes under a quota that eviction cannot take for one writer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tally {
+    /// The pins without an end.
+    pinned: u64,
+    /// A put may pass the quota by the retained bytes.
+    pub(super) retained: u64,
+    /// What the reserves of other tenants protect beside their pins and retentions.
+    reserves: u64,
+    /// For each obstacle, the further bytes that it and the firmer ones keep from one put.
+    in_the_way: [u64; Obstacle::FIRMEST_FIRST.len()],
+}
+
+impl Tally {
+    /// The tally that the index's totals give, before any put's obstacles. Without a `writer`, all reserves count.
+    pub(super) fn of(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
+        let with_retained = match limit.tenant() {
+            Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
+            None => index.pinned_bytes,
+        };
+        let reserves = match limit.tenant() {
+            Some(_) => 0,
+            None => writer.map_or(index.held_bytes, |number| index.held_from(number)) - with_retained,
+        };
+        let retained = index.retained_of(limit);
+        Tally { pinned: with_retained - retained, retained, reserves, ..Tally::default() }
+    }
+
+    /// Adds a put's obstacles, for each of which `unevictable` gives all bytes that stay. Once no more than
+    /// `harmless_bytes` stay, that sum stands for the firmer obstacles too, since some are slow to count.
+    pub(super) fn with_obstacles(
+        mut self,
+        harmless_bytes: u64,
+        unevictable: impl Fn(Obstacle) -> u64,
+    ) -> Tally {
+        let mut harmless = None;
+        for obstacle in Obstacle::FIRMEST_FIRST.into_iter().rev() {
+            let bytes = harmless.unwrap_or_else(|| unevictable(obstacle));
+            harmless = (bytes <= harmless_bytes).then_some(bytes);
+            self.in_the_way[obstacle as usize] = bytes.saturating_sub(self.lasting() + self.retained);
+        }
+        self
+    }
+
+    /// The bytes that no put may pass or evict.
+    pub(super) fn lasting(&self) -> u64 {
+        self.pinned + self.reserves
+    }
+
+    /// The bytes that stay because of `obstacle` or a firmer one.
+    pub(super) fn unevictable(&self, obstacle: Obstacle) -> u64 {
+        (self.lasting() + self.retained).saturating_add(self.in_the_way[obstacle as usize])
+    }
 }
 
 /// The operation that needs room.
@@ -46,8 +101,27 @@ pub(super) struct Put {
 }
 
 impl Capacity<'_> {
+    /// The tally of a quota for `put`, which fits beside `harmless_bytes`.
+    pub(super) fn tally(&self, index: &Index, limit: Limit, put: Put, harmless_bytes: u64) -> Tally {
+        Tally::of(index, limit, Some(put.tenant))
+            .with_obstacles(harmless_bytes, |obstacle| self.unevictable_bytes(index, limit, put, obstacle))
+    }
+
+    /// The most that one value can allocate: the store's quota less the pins without an end, or else what fits a reserve.
+    pub(in crate::store) fn largest_value_bytes(&self) -> u64 {
+        let index = self.index.lock();
+        let pinned = |limit| Tally::of(&index, limit, None).pinned;
+        if pinned(Limit::Quota) == 0 {
+            return self.quota_bytes();
+        }
+        let live = index.tenants.iter().filter(|tenant| tenant.live);
+        let in_reserves =
+            live.map(|t| t.reserve_bytes.saturating_sub(pinned(Limit::TenantQuota(t.home.number))));
+        in_reserves.fold(self.quota_bytes().saturating_sub(pinned(Limit::Quota)), u64::max)
+    }
+
     /// The bytes under a quota that eviction cannot take for `put`, because of `obstacle` or a firmer one.
-    pub(super) fn unevictable_bytes(&self, index: &Index, limit: Limit, put: Put, obstacle: Obstacle) -> u64 {
+    fn unevictable_bytes(&self, index: &Index, limit: Limit, put: Put, obstacle: Obstacle) -> u64 {
         let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
         let tenants = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize..=number as usize).unwrap_or_default(),
@@ -135,7 +209,7 @@ impl Capacity<'_> {
         spared
     }
 
-    /// Returns whether a value under the limit is being published, or is closed and not yet released.
+    /// Returns whether a value under the limit is being published or evicted, or is closed and not yet released.
     pub(super) fn is_room_coming(&self, index: &Index, limit: Limit) -> bool {
         let is_under_limit = |id| {
             index
@@ -143,6 +217,7 @@ impl Capacity<'_> {
                 .is_ok_and(|node| !node.pinned && limit.tenant().is_none_or(|it| it == node.tenant))
         };
         limit.reserved(index) > 0
+            || index.leaving(limit.tenant()).keys > 0
             || self.writes.edited().iter().any(|it| it.is_closing && is_under_limit(it.node))
     }
 }
@@ -160,7 +235,7 @@ impl Index {
     /// The most that eviction can free on the disk: the bytes outside all pins, reserves and open files.
     pub(super) fn evictable_disk_bytes(&self) -> u64 {
         let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden(*id));
-        let mut kept_bytes = self.held_bytes;
+        let mut kept_bytes = Tally::of(self, Limit::Quota, None).unevictable(Obstacle::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
             let Some(tenant) = self.tenants.get(number as usize) else { continue };
             kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.held_bytes());
@@ -173,8 +248,7 @@ impl Index {
     pub(super) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
         let node = self.linked(id).ok()?;
         let own = if self.is_pinned_for_ever(id) { node.blocks * 512 } else { 0 };
-        let retained = self.retained_of(Limit::Quota);
-        Some(quota_bytes.saturating_sub(self.held_from(node.tenant) - retained - own))
+        Some(quota_bytes.saturating_sub(Tally::of(self, Limit::Quota, Some(node.tenant)).lasting() - own))
     }
 
     /// The most bytes that a value may allocate when it is edited in place. The result is never less than its current

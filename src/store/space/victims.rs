@@ -1,0 +1,369 @@
+//! Chooses the keys to evict.
+//!
+//! Victims come first from tenants that have more than their share of the exceeded limit. Next, the eviction policy
+//! chooses among all keys that no reserve protects. If a publication still lacks room, it takes the place of keys in its
+//! own tenant's reserve, and last of all empty directories are removed.
+//!
+//! Each evictor claims its victim, so many delete at once. It claims one only while the victims that are being deleted
+//! would leave too little room for all waiting puts. Otherwise it waits for that room.
+
+use super::Capacity;
+use super::limit::{Level, Limit};
+use super::swap::Swap;
+use super::tally::Put;
+use crate::at_once::may_block;
+use crate::store::index::check::Guard;
+use crate::store::index::tenant_entry::{TenantEntry, Usage};
+use crate::store::index::victims::{Exclusions, Search};
+use crate::store::index::{Index, NodeId};
+
+/// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
+/// if less), so that a tiny tenant has room for its lock files.
+const LEAST_SHARE_OF_KEYS: u64 = 64;
+
+/// The most victims that a put chooses before it evicts the first.
+const CHOSEN_AT_ONCE: usize = 256;
+
+/// On whose behalf an eviction runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Evictor {
+    Keeper,
+    /// The control file's `evict`.
+    Command,
+    /// A client's operation in this tenant, which waits for the room. The value that it `replaces` is not evicted.
+    Writer {
+        tenant: u32,
+        replaces: Option<NodeId>,
+        /// What the operation publishes once it has the room. Only that can replace keys of the tenant's reserve: a put
+        /// that is still being written may yet fail.
+        adds: Usage,
+    },
+}
+
+impl Evictor {
+    /// An operation of this tenant that publishes nothing yet.
+    pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> Evictor {
+        Evictor::Writer { tenant, replaces, adds: Usage::default() }
+    }
+
+    pub(super) fn tenant(self) -> Option<u32> {
+        if let Evictor::Writer { tenant, .. } = self { Some(tenant) } else { None }
+    }
+
+    pub(super) fn adds(self) -> Usage {
+        if let Evictor::Writer { adds, .. } = self { adds } else { Usage::default() }
+    }
+}
+
+/// How an eviction has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// Usage is down to the target.
+    Enough,
+    /// Keys that cannot be evicted hold the limit, and the writer may pass it: it is within its reserve, or those keys are retained.
+    MayPass,
+    /// Values that are being published or released have the room, and can be evicted in a moment.
+    RoomComes,
+    Lacking,
+}
+
+/// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
+pub(super) struct Victim<'a> {
+    capacity: Capacity<'a>,
+    pub(super) id: NodeId,
+    bytes: u64,
+    is_from_reserve: bool,
+}
+
+impl<'a> Victim<'a> {
+    fn claim(capacity: Capacity<'a>, index: &mut Index, id: NodeId, is_from_reserve: bool) -> Self {
+        index.departures.victims.insert(id);
+        Victim { capacity, id, bytes: index.counted_bytes(id), is_from_reserve }
+    }
+}
+
+impl Drop for Victim<'_> {
+    fn drop(&mut self) {
+        self.capacity.index.lock().departures.victims.remove(&self.id);
+        self.capacity.state.departed.notify_all();
+    }
+}
+
+/// The victims of one eviction. While this exists, other evictors know of the room that its writer wants.
+pub(super) struct Victims<'a> {
+    capacity: Capacity<'a>,
+    level: Level,
+    by: Evictor,
+    payers: Vec<u32>,
+    /// The victims that could not be deleted.
+    pub(super) stuck: Vec<NodeId>,
+    /// A value that is published meanwhile adds to the use of the disk, but its blocks were already missing from
+    /// the free space. So an eviction for the disk frees no more than was lacking at its start.
+    most_bytes: Option<u64>,
+    swap: Option<Swap<'a>>,
+}
+
+/// The result of one look at the index.
+enum Choice {
+    Take {
+        id: NodeId,
+        is_from_reserve: bool,
+    },
+    /// The victims of other evictors free enough.
+    Wait,
+    Again,
+    NoVictim(End),
+}
+
+impl<'a> Victims<'a> {
+    pub(super) fn new(capacity: Capacity<'a>, level: Level, by: Evictor) -> Self {
+        let mut index = capacity.index.lock();
+        if let Some(tenant) = by.tenant() {
+            index.departures.add_wanted(tenant, by.adds());
+        }
+        let payers = capacity.over_their_share(&index, level);
+        let most_bytes = (level.limit == Limit::DiskBytes).then(|| level.lacking(&index));
+        Victims { capacity, level, by, payers, stuck: Vec::new(), most_bytes, swap: None }
+    }
+
+    /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors.
+    pub(super) fn choose(&mut self) -> Result<Victim<'a>, End> {
+        let capacity = self.capacity;
+        // Without a victim, an evictor waits only for those that are leaving now, since new ones may never stop coming.
+        let mut awaited = None;
+        loop {
+            let mut index = capacity.index.lock();
+            if self.level.lacking(&index) == 0 || self.most_bytes == Some(0) {
+                return Err(End::Enough);
+            }
+            match self.look(&mut index) {
+                Choice::Take { id, is_from_reserve } => {
+                    return Ok(Victim::claim(capacity, &mut index, id, is_from_reserve));
+                }
+                Choice::Again => continue,
+                Choice::Wait => {}
+                Choice::NoVictim(end) => {
+                    let leaving = || Vec::from_iter(index.leaving_keys(self.level.limit.tenant()));
+                    if !awaited.get_or_insert_with(leaving).iter().any(|id| index.is_leaving(*id)) {
+                        return Err(end);
+                    }
+                }
+            }
+            Guard::wait(&mut index, &capacity.state.departed);
+        }
+    }
+
+    fn look(&mut self, index: &mut Index) -> Choice {
+        if self.is_covered(index, self.level.limit.tenant(), self.level.lacking(index)) {
+            return Choice::Wait;
+        }
+        let search = self.capacity.next_victim(index, self.level, self.by, &mut self.payers, &self.stuck);
+        match (search, self.by) {
+            (Search::Nothing, Evictor::Writer { tenant, replaces, .. }) => {
+                self.look_in_reserve(index, Put { tenant, replaces })
+            }
+            _ => self.choice(index, search, false),
+        }
+    }
+
+    /// Looks among the keys that the writer's own reserve protects.
+    fn look_in_reserve(&mut self, index: &mut Index, put: Put) -> Choice {
+        let level = self.level;
+        let adds = self.by.adds();
+        let spares_reserve = match level.limit {
+            Limit::Quota => index.fits_reserve(put.tenant, adds.bytes),
+            Limit::MaxKeys => level.lacks_only_retained(index, adds),
+            _ => false,
+        };
+        if spares_reserve {
+            return Choice::NoVictim(End::MayPass);
+        }
+        let short = level.limit.used(index).saturating_sub(level.size);
+        let new = || Swap::new(self.capacity.state, put.tenant, level.limit, adds, short);
+        if !self.swap.get_or_insert_with(new).is_due() {
+            return self.choice(index, Search::Nothing, true);
+        }
+        // A reserve gives no key for the room that other tenants want.
+        if self.is_covered(index, Some(put.tenant), level.limit.of(adds)) {
+            return Choice::Wait;
+        }
+        let search = index.victim(Some(put.tenant), exclusions(level, put.replaces, &self.stuck));
+        self.choice(index, search, true)
+    }
+
+    /// Returns whether the leaving keys of a tenant, or of the store, free `amount` beside what its other puts want.
+    fn is_covered(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
+        let limit = self.level.limit;
+        let of_others = limit.of(index.departures.wanted(tenant)).saturating_sub(limit.of(self.by.adds()));
+        limit.of(index.leaving(tenant)) >= amount.saturating_add(of_others)
+    }
+
+    fn choice(&self, index: &Index, search: Search, is_from_reserve: bool) -> Choice {
+        match search {
+            Search::Found(id) => Choice::Take { id, is_from_reserve },
+            Search::Again => Choice::Again,
+            Search::Nothing => Choice::NoVictim(self.capacity.end_without_victim(index, self.level.limit)),
+        }
+    }
+
+    pub(super) fn note_evicted(&mut self, victim: &Victim<'_>) {
+        if let Some(swap) = self.swap.as_mut().filter(|_| victim.is_from_reserve) {
+            swap.note_evicted(victim.bytes);
+        }
+        self.most_bytes = self.most_bytes.map(|most| most.saturating_sub(victim.bytes));
+    }
+}
+
+impl Drop for Victims<'_> {
+    fn drop(&mut self) {
+        if let Some(tenant) = self.by.tenant() {
+            self.capacity.index.lock().departures.remove_wanted(tenant, self.by.adds());
+        }
+    }
+}
+
+impl<'a> Capacity<'a> {
+    fn end_without_victim(&self, index: &Index, limit: Limit) -> End {
+        if self.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
+    }
+
+    /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
+    /// reserve stays, so the victims may not be enough, and the error then says how the put ends.
+    /// `used_before` is the use of the quota from which `bytes` was computed.
+    pub(super) fn choose_surplus(&self, put: Put, bytes: u64, used_before: u64) -> Result<Vec<NodeId>, End> {
+        let mut chosen = Vec::new();
+        let mut victims = Vec::new();
+        let is_surplus = |index: &Index, id| {
+            index.tenant_of(id).is_ok_and(|it| it.reserve_bytes > 0 && it.home.number != put.tenant)
+        };
+        let index = self.index.lock();
+        let leaving = index.leaving_keys(None).filter(|id| is_surplus(&index, *id));
+        let mut freed_bytes: u64 = leaving.map(|id| index.counted_bytes(id)).sum();
+        drop(index);
+        while freed_bytes < bytes && chosen.len() < CHOSEN_AT_ONCE {
+            let mut index = self.index.lock();
+            let except = Exclusions { protect: put.replaces, chosen: &chosen, ..Exclusions::default() };
+            match index.victim(None, except) {
+                Search::Found(id) => {
+                    chosen.push(id);
+                    if is_surplus(&index, id) {
+                        victims.push(id);
+                        freed_bytes += index.counted_bytes(id);
+                    }
+                }
+                Search::Again if may_block("a long search").is_err() => break,
+                Search::Again => {}
+                // Another thread may have evicted the surplus meanwhile.
+                Search::Nothing if Limit::Quota.used(&index) != used_before => return Err(End::RoomComes),
+                Search::Nothing => return Err(self.end_without_victim(&index, Limit::Quota)),
+            }
+        }
+        Ok(victims)
+    }
+
+    /// Claims a key of [`Capacity::choose_surplus`], unless other evictors have taken it or the surplus meanwhile.
+    pub(super) fn claim_surplus(&self, id: NodeId) -> Option<Victim<'a>> {
+        let mut index = self.index.lock();
+        let is_free = index.linked(id).is_ok() && !index.is_leaving(id) && !index.is_reserved(id.slot());
+        is_free.then(|| Victim::claim(*self, &mut index, id, false))
+    }
+
+    /// Returns whether a put that `adds` so much must fail for `--max-keys`, since no key can be evicted for it.
+    pub(super) fn is_out_of_keys(&self, level: Level, put: Put, adds: Usage) -> bool {
+        let mut index = self.index.lock();
+        let mut payers = self.over_their_share(&index, level);
+        let by = Evictor::writer(put.tenant, put.replaces);
+        level.lacking(&index) > 0
+            && self.next_victim(&mut index, level, by, &mut payers, &[]) == Search::Nothing
+            && index.victim_of(Some(put.tenant), put.replaces, &[]) == Search::Nothing
+            && !level.lacks_only_retained(&index, adds)
+            && !self.is_room_coming(&index, level.limit)
+    }
+
+    /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
+    /// tries in order: the tenants that exceed their share of the limit (`payers`), and all keys that no reserve
+    /// protects.
+    fn next_victim(
+        &self,
+        index: &mut Index,
+        level: Level,
+        by: Evictor,
+        payers: &mut Vec<u32>,
+        stuck: &[NodeId],
+    ) -> Search {
+        // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
+        // newest value, and for a tenant's own quota also that tenant's reserve and its last key.
+        let leaving = index.leaving(level.limit.tenant());
+        let staying = level.limit.stored(index).saturating_sub(level.limit.of(leaving));
+        let is_ahead = by == Evictor::Keeper && staying <= level.size;
+        let protect = match by {
+            Evictor::Writer { replaces, .. } => replaces,
+            _ => index.newest.filter(|_| is_ahead),
+        };
+        let except = exclusions(level, protect, stuck);
+        if let Limit::OwnerQuota(tenant) = level.limit {
+            return match index.victim(Some(tenant), Exclusions { keeps_reserve: true, ..except }) {
+                Search::Found(id) if index.is_reserved(id.slot()) => Search::Nothing,
+                search => search,
+            };
+        }
+        if let Some(tenant) = level.limit.tenant() {
+            let is_last =
+                index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1 + leaving.keys);
+            return match index.victim(Some(tenant), except) {
+                Search::Found(id) if is_ahead && (is_last || index.is_reserved(id.slot())) => Search::Nothing,
+                search => search,
+            };
+        }
+        while let Some(&payer) = payers.last() {
+            let paid = level.limit.of(index.leaving(Some(payer)));
+            if index
+                .tenants
+                .get(payer as usize)
+                .is_some_and(|tenant| self.excess(index, tenant, level) > paid)
+            {
+                match index.victim(Some(payer), Exclusions { keeps_reserve: true, ..except }) {
+                    // A just-closed value may be a temporary file, so other tenants' keys go before it.
+                    Search::Found(id) if index.order.is_young(id.slot()) => {}
+                    // An empty key leaves a reserve only for a limit on keys.
+                    Search::Found(id) if !level.limit.counts_keys() && index.is_reserved(id.slot()) => {}
+                    Search::Nothing => {}
+                    search => return search,
+                }
+            }
+            payers.pop();
+        }
+        index.victim(None, except)
+    }
+
+    /// The tenants that use more than their share of a limit, sorted so that the largest excess comes last.
+    fn over_their_share(&self, index: &Index, level: Level) -> Vec<u32> {
+        if level.limit.tenant().is_some() {
+            return Vec::new();
+        }
+        let mut over: Vec<_> =
+            index.tenants.iter().filter(|tenant| self.excess(index, tenant, level) > 0).collect();
+        over.sort_by_key(|tenant| self.excess(index, tenant, level));
+        over.into_iter().map(|tenant| tenant.home.number).collect()
+    }
+
+    /// How many bytes or keys a tenant uses beyond its share of a limit; 0 for a tenant without a quota. Of a limit on
+    /// bytes, the share is the tenant's quota, and on the disk its open files count too. Under a limit on keys only empty
+    /// keys count, since the quota bounds the others: the share is the same fraction of the limit as the tenant's quota
+    /// is of the store's.
+    fn excess(&self, index: &Index, tenant: &TenantEntry, level: Level) -> u64 {
+        let Some(quota) = tenant.quota_bytes else { return 0 };
+        if !level.limit.counts_keys() {
+            let open = if level.limit.is_of_disk() { index.open_bytes.of(tenant.home.number) } else { 0 };
+            return (tenant.charged_bytes() + open).saturating_sub(quota);
+        }
+        let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quota_bytes().max(1));
+        let share = u64::try_from(share).unwrap_or(u64::MAX).max(LEAST_SHARE_OF_KEYS.min(level.size / 4));
+        index.empty_keys(tenant).saturating_sub(share)
+    }
+}
+
+/// The keys that no eviction for `level` may take.
+fn exclusions(level: Level, protect: Option<NodeId>, stuck: &[NodeId]) -> Exclusions<'_> {
+    Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), ..Exclusions::default() }
+}
