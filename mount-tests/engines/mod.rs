@@ -4,6 +4,8 @@ mod bench;
 mod chains;
 mod cold_gets;
 mod counts;
+#[cfg(feature = "failpoints")]
+mod crowds;
 mod direct_io;
 mod directories;
 mod find;
@@ -13,6 +15,8 @@ mod lending;
 mod read_ahead;
 mod served;
 mod traffic;
+#[cfg(feature = "failpoints")]
+mod write_behind;
 
 use crate::harness::Mount;
 use crate::peer::Peer;

@@ -29,14 +29,14 @@ def load(path, flags, length=16 * MIB, misaligned=0):
     return data
 ";
 
-fn loader(m: &Mount) -> Peer {
+pub(super) fn loader(m: &Mount) -> Peer {
     let mut peer = engine(m);
     peer.run(CACHED_PAGES);
     peer.run(LOADS);
     peer
 }
 
-fn copying() -> Option<Mount> {
+pub(super) fn copying() -> Option<Mount> {
     let builder = Builder::new().barriers().arg("--passthrough").arg("off");
     can_mount().then(|| builder.mount())
 }

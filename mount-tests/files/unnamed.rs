@@ -263,3 +263,27 @@ fn a_hand_over_waits_for_an_unnamed_file_and_a_crash_loses_it() {
         assert_nothing_is_staged(m);
     });
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn after_a_slow_link_a_batch_deletes_its_victims_together() {
+    use crate::barrier::{Barrier, wait_until_stuck};
+
+    with_peer(
+        |b| b.barriers().size("4MiB"),
+        |m, peer| {
+            let _keeper = Barrier::at(m, "keeper.round").hold_first();
+            peer.run("for n in range(64): write(f'{M}/old{n}', bytes(65536))");
+            peer.run("files = [os.open(M, os.O_TMPFILE | os.O_WRONLY) for _ in range(10)]");
+            peer.run("for f in files: os.write(f, bytes(65536))");
+            let first = Barrier::at(m, "evict.record");
+            peer.begin("batch(files, list('0123456789')) == ['ok'] * 10");
+            let slow = first.hold_first();
+            wait_until_stuck(m, peer);
+            let others = Barrier::at(m, "evict.record");
+            drop(slow);
+            drop(others.hold(8));
+            assert_eq!(peer.finish()["ok"], true);
+        },
+    );
+}

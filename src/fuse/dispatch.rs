@@ -83,6 +83,7 @@ use crate::error::Result;
 use crate::key::RecordKind::{Directory, File, Symlink};
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NewName, SetAttr};
+use crate::workers::pool::Work;
 
 impl InHand<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
@@ -183,7 +184,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let fs = self.begin(Operation::Lookup);
+        let fs = self.begin(Operation::Lookup, parent);
         known!(fs, parent, reply);
         let who = fs.sender(req);
         let request = RequestName::new(parent, name);
@@ -201,7 +202,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        let fs = self.begin(Operation::Getattr);
+        let fs = self.begin(Operation::Getattr, ino);
         let who = fs.caller_at(req, Call::Inspect, ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
             screen!(fs, req, reply, Asked::Getattr, About::Inode(ino));
@@ -231,7 +232,7 @@ impl Filesystem for Dispatcher {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let fs = self.begin(Operation::Setattr);
+        let fs = self.begin(Operation::Setattr, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Setattr, About::Inode(ino));
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
@@ -239,7 +240,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readlink, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
@@ -257,7 +258,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, parent);
         if let Some(socket) = fs.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
@@ -276,20 +277,20 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin(Operation::Mkdir);
+        let fs = self.begin(Operation::Mkdir, parent);
         screen!(fs, req, reply, Asked::Mkdir, About::NewName(&RequestName::new(parent, name), Directory));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Unlink);
+        let fs = self.begin(Operation::Unlink, parent);
         screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
         fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::unlink);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Rmdir);
+        let fs = self.begin(Operation::Rmdir, parent);
         screen!(fs, req, reply, Asked::Rmdir, About::Name(&RequestName::new(parent, name)));
         fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::rmdir);
     }
@@ -303,7 +304,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, parent);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
         screen!(fs, req, reply, Asked::Symlink, About::NewName(&RequestName::new(parent, name), Symlink));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
@@ -321,7 +322,7 @@ impl Filesystem for Dispatcher {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin(Operation::Rename);
+        let fs = self.begin(Operation::Rename, parent);
         screen!(fs, req, reply, Asked::Rename, About::Name(&RequestName::new(parent, name)));
         screen!(fs, req, reply, Asked::Rename, About::NewName(&RequestName::new(newparent, newname), File));
         let locked = fs.locker(req, [parent, newparent]);
@@ -345,7 +346,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
         let (locked, new) = (fs.locker(req, [newparent; 2]), RequestName::new(newparent, newname));
@@ -354,7 +355,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let fs = self.begin(Operation::Open);
+        let fs = self.begin(Operation::Open, ino);
         screen!(fs, req, reply, Asked::Open, About::Inode(ino));
         let (flags, later) = (Flags(flags.0), Arc::clone(&fs));
         let who = fs.caller_at(req, Call::Open(flags), ino);
@@ -370,7 +371,7 @@ impl Filesystem for Dispatcher {
 
     /// Only where the kernel checks no permissions: those of root, then.
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
@@ -389,7 +390,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let fs = self.begin(Operation::Create);
+        let fs = self.begin(Operation::Create, parent);
         let name = RequestName::new(parent, name);
         // The kernel leaves these flags out of an OPEN.
         let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
@@ -422,7 +423,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let fs = self.begin(Operation::Create);
+        let fs = self.begin(Operation::Create, parent);
         screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
         let (later, locked) = (Arc::clone(&fs), fs.creator(req, parent, owner));
         fs.store.note_value_created(locked.who.tid);
@@ -442,13 +443,13 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let fs = self.begin(Operation::Read);
+        let fs = self.begin(Operation::Read, ino);
         screen!(fs, req, reply, Asked::Read, About::Inode(ino));
         let from = Position { fh, offset };
         match fs.inode(ino) {
             Inode::Node(_) => {
                 fs.workers.count_request();
-                fs.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
+                fs.once_written(fh, move |fs| fs.serve_read(from, size, lock_owner.map(|_| flags.0), reply));
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
@@ -468,7 +469,7 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let fs = self.begin(Operation::Write);
+        let fs = self.begin(Operation::Write, ino);
         screen!(fs, req, reply, Asked::Write, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => {
@@ -492,11 +493,12 @@ impl Filesystem for Dispatcher {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Flush);
+        let fs = self.begin(Operation::Flush, ino);
         screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
+        let who = fs.caller(req);
         match fs.inode(ino) {
-            Inode::Node(_) => fs.flush(fs.caller(req), fh, reply),
-            Inode::Virtual(v) => fs.flush_virtual(fs.caller(req), v, fh, reply),
+            Inode::Node(_) => fs.once_written(fh, move |fs| fs.flush(who, fh, reply)),
+            Inode::Virtual(v) => fs.flush_virtual(who, v, fh, reply),
         }
     }
 
@@ -510,16 +512,16 @@ impl Filesystem for Dispatcher {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin(Operation::Release);
+        let fs = self.begin(Operation::Release, ino);
         screen!(fs, req, reply, Asked::Release, About::Inode(ino));
         match fs.inode(ino) {
-            Inode::Node(_) => fs.release_file(fh, reply),
+            Inode::Node(_) => fs.once_written(fh, move |fs| fs.release_file(fh, reply)),
             Inode::Virtual(v) => fs.release_virtual(v, fh, reply),
         }
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Fsync);
+        let fs = self.begin(Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsync, About::Inode(ino));
         match fs.inode(ino) {
             Inode::Node(_) => fs.fsync(fh, datasync, |done| reply.answer(done)),
@@ -533,7 +535,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        let fs = self.begin(Operation::Readdir);
+        let fs = self.begin(Operation::Readdir, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
         fs.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
@@ -547,24 +549,24 @@ impl Filesystem for Dispatcher {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let fs = self.begin(Operation::Readdir);
+        let fs = self.begin(Operation::Readdir, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
         fs.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Fsync);
+        let fs = self.begin(Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsyncdir, About::Inode(ino));
         let later = Arc::clone(&fs);
-        fs.on_pool(reply, move |_| {
+        fs.on_pool(Work::Change, reply, move |_| {
             later.publish_all_deferred();
             later.store.sync_names()
         });
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         screen!(fs, req, reply, Asked::Statfs, About::Inode(ino));
         fs.statfs(ino, reply);
     }
@@ -579,7 +581,7 @@ impl Filesystem for Dispatcher {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
@@ -587,7 +589,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let fs = self.begin(Operation::Getxattr);
+        let fs = self.begin(Operation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
         if name == super::at_rest::ATTRIBUTE {
             return super::at_rest::answer(&fs, size, reply);
@@ -605,14 +607,14 @@ impl Filesystem for Dispatcher {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
         fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino);
         if let Some(refusal) = fs.write_refusal(ino).filter(|_| name == CAPABILITY) {
             return reply.error(errno(&refusal));
         }
@@ -633,7 +635,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyIoctl,
     ) {
         let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT | BORROW);
-        let fs = if is_timed { self.begin(Operation::Other) } else { self.begin_untimed() };
+        let fs = if is_timed { self.begin(Operation::Other, ino) } else { self.begin_untimed() };
         let asked = match cmd {
             link_ioctl::LINK => Asked::LinkBatch,
             retain_ioctl::RETAIN => Asked::RetainBatch,
@@ -643,21 +645,21 @@ impl Filesystem for Dispatcher {
         match fs.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
+                fs.on_pool(Work::Change, reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(reply, move |fs| fs.find_batch(who, v, &argument));
+                fs.on_pool(Work::Lookup, reply, move |fs| fs.find_batch(who, v, &argument));
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(reply, move |fs| fs.retain_batch(who, v, &argument));
+                fs.on_pool(Work::Change, reply, move |fs| fs.retain_batch(who, v, &argument));
             }
             Inode::Node(_) if cmd == link_ioctl::LINK => fs.link_batch(fs.caller(req), fh, in_data, reply),
             Inode::Node(_) if cmd == CONNECT => fs.connect(fs.caller(req), ino, reply),
             Inode::Node(_) if cmd == BORROW => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(reply, move |fs| fs.borrow(who, ino, &argument));
+                fs.on_pool(Work::Lookup, reply, move |fs| fs.borrow(who, ino, &argument));
             }
             Inode::Node(_) if cmd == LOOK_UP => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
@@ -698,10 +700,10 @@ impl Filesystem for Dispatcher {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (fs, range) = (self.begin(Operation::Other), Allocation { mode, offset, length });
+        let (fs, range) = (self.begin(Operation::Other, ino), Allocation { mode, offset, length });
         screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
         match fs.inode(ino) {
-            Inode::Node(_) => fs.on_pool(reply, move |fs| fs.fallocate(fh, range)),
+            Inode::Node(_) => fs.on_pool(Work::Change, reply, move |fs| fs.fallocate(fh, range)),
             Inode::Virtual(_) => reply.error(Errno::EPERM),
         }
     }
@@ -718,7 +720,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_untimed();
         screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
         match fs.inode(ino) {
-            Inode::Node(_) => reply.answer(fs.lseek(fh, offset, whence)),
+            Inode::Node(_) => fs.once_written(fh, move |fs| reply.answer(fs.lseek(fh, offset, whence))),
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
         }
     }
@@ -736,12 +738,14 @@ impl Filesystem for Dispatcher {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let fs = self.begin(Operation::Other);
+        let fs = self.begin(Operation::Other, ino_out);
         screen!(fs, req, reply, Asked::CopyRange, About::Inode(ino_out));
         let [from, to] =
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
         match (fs.inode(ino_in), fs.inode(ino_out)) {
-            (Inode::Node(_), Inode::Node(_)) => fs.on_pool(reply, move |fs| fs.copy_range(from, to, len)),
+            (Inode::Node(_), Inode::Node(_)) => {
+                fs.on_pool(Work::Change, reply, move |fs| fs.copy_range(from, to, len))
+            }
             _ => reply.error(Errno::EXDEV),
         }
     }

@@ -7,7 +7,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuser::{Config, Session, SessionACL};
 
@@ -17,11 +17,13 @@ use crate::fuse::in_hand::Dispatcher;
 use crate::os::device::Number;
 use crate::sync::spawn;
 use crate::workers::busy_poll::has_unread_request;
-use crate::workers::pool::MOST;
 use crate::workers::proc_task;
 
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
+
+/// The most event loops that are added to those of the start.
+const MOST_ADDED: usize = 64;
 
 /// The event loops that a mount starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,10 +53,11 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, acl: SessionACL
         if served == before {
             fs.opens.processes.forget_writers();
         }
+        crate::os::direct::free_unused_buffers(Instant::now());
         // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
         let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free(&fs);
-        if is_busy && was_busy && served == before && fs.added_loops.lock().len() < MOST {
+        if is_busy && was_busy && served == before && fs.added_loops.lock().len() < MOST_ADDED {
             log::warn!("every event loop waits for the disk: one more is started");
             // Or the next change would hold the new loop, and each waiting client would cost another second.
             fs.workers.pace().note_wait();

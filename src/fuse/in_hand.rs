@@ -4,13 +4,13 @@
 //! (`workers/standby.rs`). So [`Dispatcher`] keeps the filesystem private, and lends it with the guard that does this counting.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use fuser::KernelConfig;
+use fuser::{INodeNo, KernelConfig};
 
 use super::Fs;
 use crate::control::request_times::Operation;
-use crate::workers::timing::{Entered, Timing};
+use crate::workers::request::{Context, Entered, Request};
 
 /// What the event loops call. `dispatch.rs` has its handlers.
 pub(super) struct Dispatcher(Arc<Fs>);
@@ -18,8 +18,29 @@ pub(super) struct Dispatcher(Arc<Fs>);
 /// The filesystem, for the time of one request.
 pub(super) struct InHand<'a> {
     fs: &'a Arc<Fs>,
-    timing: Option<Entered>,
+    context: Option<Entered>,
     operation: Operation,
+}
+
+/// A request about an inode, whose stopwatch records its time when it is dropped.
+struct Timed<Stopwatch> {
+    fs: Weak<Fs>,
+    ino: INodeNo,
+    _stopwatch: Stopwatch,
+}
+
+impl<Stopwatch: Send + Sync> Request for Timed<Stopwatch> {
+    fn tenant(&self) -> Option<u32> {
+        self.fs.upgrade()?.tenant_number(self.ino)
+    }
+}
+
+impl Fs {
+    /// The number of the tenant whose keys an inode belongs to.
+    fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
+        let node = self.inodes.node(ino).ok()?;
+        self.store.home_of(node).ok().map(|home| home.number)
+    }
 }
 
 impl Dispatcher {
@@ -27,11 +48,13 @@ impl Dispatcher {
         Dispatcher(Arc::clone(fs))
     }
 
-    /// Begins a request whose time the metrics show under `operation`.
+    /// Begins a request about `ino`, whose time the metrics show under `operation`.
     #[track_caller]
-    pub(super) fn begin(&self, operation: Operation) -> InHand<'_> {
+    pub(super) fn begin(&self, operation: Operation, ino: INodeNo) -> InHand<'_> {
         let mut request = self.begin_untimed();
-        request.timing = Some(Timing::begin(self.0.removals.request_times.start(operation)).enter());
+        let _stopwatch = self.0.removals.request_times.start(operation);
+        request.context =
+            Some(Context::begin(Timed { fs: Arc::downgrade(&self.0), ino, _stopwatch }).enter());
         request.operation = operation;
         request
     }
@@ -42,7 +65,7 @@ impl Dispatcher {
         self.0.workers.begin_request();
         #[cfg(feature = "failpoints")]
         crate::step::hold("request.begin", std::panic::Location::caller().line());
-        InHand { fs: &self.0, timing: None, operation: Operation::Other }
+        InHand { fs: &self.0, context: None, operation: Operation::Other }
     }
 
     /// INIT, which comes before the event loops run.
@@ -67,7 +90,7 @@ impl Deref for InHand<'_> {
 impl Drop for InHand<'_> {
     fn drop(&mut self) {
         use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
-        self.timing = None;
+        self.context = None;
         // These make up a put or a get.
         self.fs.workers.end_request(matches!(
             self.operation,

@@ -2,7 +2,7 @@
 
 use fuser::{InitFlags, KernelConfig};
 
-use super::{Fs, passthrough};
+use super::{Fs, MAX_WRITE_BYTES, passthrough};
 use crate::config::Passthrough;
 use crate::os::kernel;
 
@@ -26,9 +26,8 @@ const WANTED: [InitFlags; 14] = [
     // A file handle would fail once the kernel has dropped its inode. Without one, virtiofsd keeps descriptors.
     InitFlags::FUSE_NO_EXPORT_SUPPORT,
 ];
-const MAX_WRITE_BYTES: u32 = 1 << 20;
-/// From this many background requests on, the kernel reads no further ahead.
-const READS_AHEAD: u16 = 12;
+/// For each thread of the host's depth, the background requests that the kernel sends before it reads no further ahead.
+const READS_AHEAD: usize = 16;
 
 impl Fs {
     /// Answers the kernel's first message. An event loop that is added later gets one too, which changes nothing.
@@ -49,8 +48,9 @@ impl Fs {
         if config.set_max_write(MAX_WRITE_BYTES).is_err() {
             log::info!("cannot raise the maximum size of a FUSE write; using the kernel's default");
         }
+        let congested = u16::try_from(READS_AHEAD * self.workers.depth().threads).unwrap_or(u16::MAX);
         // RELEASE is a background request, and a wait for a last close counts on its having been sent. Read-ahead keeps its own limit.
-        if config.set_max_background(u16::MAX).and(config.set_congestion_threshold(READS_AHEAD)).is_err() {
+        if config.set_max_background(u16::MAX).and(config.set_congestion_threshold(congested)).is_err() {
             log::info!("background requests stay at the library's limit");
         }
         if !passthrough::is_offered(config) {

@@ -58,6 +58,8 @@ const CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
 const NO_CACHE: Duration = Duration::ZERO;
 /// How much later than it was told the kernel's coarse clock may forget.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
+/// The kernel's longest WRITE.
+const MAX_WRITE_BYTES: u32 = 1 << 20;
 
 /// What a number stands for.
 enum Inode {

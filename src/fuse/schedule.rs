@@ -9,6 +9,7 @@ use super::reply::Answer;
 use crate::at_once::{at_once, briefly};
 use crate::error::{Kind, Result};
 use crate::workers::parked::Waited;
+use crate::workers::pool::Work;
 
 /// Where a request is tried first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub(super) enum RunOn {
 /// When and where a request runs.
 pub(super) struct Plan {
     pub(super) on: RunOn,
+    /// Its kind, if it comes to the pool.
+    pub(super) work: Work,
     /// Whether it waits for a closed fence. A request that holds the kernel's lock of the root directory must not.
     pub(super) waits: bool,
     /// The writes whose last close may be on its way, and must end first.
@@ -30,10 +33,12 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) const READ: Plan = Plan { on: RunOn::LoopIfCached, waits: false, after: Vec::new() };
+    pub(super) const READ: Plan =
+        Plan { on: RunOn::LoopIfCached, work: Work::Lookup, waits: false, after: Vec::new() };
 
     pub(super) fn change(is_slow: bool) -> Plan {
-        Plan { on: if is_slow { RunOn::Pool } else { RunOn::Loop }, waits: true, after: Vec::new() }
+        let on = if is_slow { RunOn::Pool } else { RunOn::Loop };
+        Plan { on, work: Work::Change, waits: true, after: Vec::new() }
     }
 }
 
@@ -67,13 +72,13 @@ impl Fs {
     /// `--fence-wait` is over.
     pub(super) fn schedule<R: Send + 'static, T>(
         self: &Arc<Self>,
-        Plan { on, waits, after }: Plan,
+        Plan { on, work, waits, after }: Plan,
         reply: R,
         run: impl Run<R, T>,
         finish: impl Finish<R, T>,
     ) {
         if !after.is_empty() {
-            let plan = Plan { on, waits, after: Vec::new() };
+            let plan = Plan { on, work, waits, after: Vec::new() };
             return self.once_closed(after, move |fs| fs.schedule(plan, reply, run, finish));
         }
         // Replacing or deleting an attached value syncs its bucket.
@@ -108,7 +113,7 @@ impl Fs {
             return self.wait_for_fence(seen, deadline, attempt);
         }
         let (fs, slow) = (Arc::clone(self), is_slow.then(|| self.workers.begin_slow_change()));
-        self.workers.run(move || {
+        self.workers.run_as(work, move || {
             let (_slow, seen) = (slow, fs.workers.fences().changes());
             let is_done =
                 if on == RunOn::Loop { fs.workers.pace().of(|| attempt(!waits)) } else { attempt(!waits) };
@@ -131,11 +136,12 @@ impl Fs {
     /// Runs a request once, on the pool.
     pub(super) fn on_pool<T>(
         self: &Arc<Self>,
+        work: Work,
         reply: impl Answer<T>,
         run: impl FnOnce(&Fs) -> Result<T> + Send + 'static,
     ) {
         let fs = Arc::clone(self);
-        self.workers.run(move || reply.answer(run(&fs)));
+        self.workers.run_as(work, move || reply.answer(run(&fs)));
     }
 }
 

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
 
 use memmap2::{Advice, MmapMut, MmapOptions};
 use parking_lot::Mutex;
@@ -17,10 +18,20 @@ const BLOCK: usize = 4096;
 /// Each buffer is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for each transfer, and with
 /// small pages that and the longer scatter lists are a third of the daemon's time for a get.
 const HUGE_PAGE: usize = 2 << 20;
-/// Buffers that are kept for reuse. A new one must be cleared, which costs more than the copy into it.
-const KEPT_BUFFERS: usize = 32;
+/// How long a buffer is kept for reuse. A new one must be cleared, which costs more than the copy into it.
+const KEPT_FOR: Duration = Duration::from_secs(10);
 
-static SPARE: Mutex<Vec<MmapMut>> = Mutex::new(Vec::new());
+/// The unused buffers, in the order of their last use.
+static SPARE: Mutex<Vec<(Instant, MmapMut)>> = Mutex::new(Vec::new());
+
+/// Frees the buffers that have been unused for a while.
+pub(crate) fn free_unused_buffers(now: Instant) {
+    let mut spare = SPARE.lock();
+    let count = spare.partition_point(|(used_at, _)| *used_at + KEPT_FOR <= now);
+    let _unused = Vec::from_iter(spare.drain(..count));
+    // Unmapping takes long, so it comes after the lock.
+    drop(spare);
+}
 
 /// Bytes of a file, placed in memory so that the file's blocks start at aligned addresses.
 pub(crate) struct AlignedBuffer {
@@ -34,7 +45,8 @@ impl AlignedBuffer {
     fn new(offset: u64, length: usize) -> io::Result<AlignedBuffer> {
         // One more page, since Linux before 6.7 does not align a mapping. What is never touched takes no memory.
         let mapped_bytes = (within_block(offset) + length).next_multiple_of(HUGE_PAGE) + HUGE_PAGE;
-        let spare = SPARE.lock().pop().filter(|memory| memory.len() >= mapped_bytes);
+        let spare =
+            SPARE.lock().pop().map(|(_, memory)| memory).filter(|memory| memory.len() >= mapped_bytes);
         let memory = match spare {
             Some(memory) => memory,
             // A kernel without huge pages refuses the advice.
@@ -66,10 +78,7 @@ impl Deref for AlignedBuffer {
 
 impl Drop for AlignedBuffer {
     fn drop(&mut self) {
-        let mut spare = SPARE.lock();
-        if spare.len() < KEPT_BUFFERS {
-            spare.extend(self.memory.take());
-        }
+        SPARE.lock().extend(self.memory.take().map(|memory| (Instant::now(), memory)));
     }
 }
 

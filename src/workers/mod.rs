@@ -53,9 +53,9 @@
 //!
 //! The following threads exist only while they have work. A thread of a pool ends after 10 idle seconds.
 //!
-//! - `fencefs-work-N` (up to 64): Serves requests that may block: uncached or long reads, O_DIRECT, fsync,
-//!   eviction, control commands and ioctls. One tenant's long reads get at most half of these threads.
-//! - `fencefs-close-N` (up to 64): Serves requests that must wait for a file's last close, and requests for
+//! - `fencefs-work-N`: Serves requests that may block: uncached or long reads, O_DIRECT, fsync,
+//!   eviction, control commands and ioctls. `shares.rs` says how many threads a tenant gets.
+//! - `fencefs-close-N`: Serves requests that must wait for a file's last close, and requests for
 //!   the status.
 //! - `fencefs-fence-N` (2): Runs requests again that had to wait for a removal. It also does the work that a
 //!   mkdir or rename is waiting for.
@@ -92,9 +92,10 @@ pub(crate) mod parked;
 pub(crate) mod pool;
 mod priority;
 pub(crate) mod proc_task;
+pub(crate) mod request;
+pub(crate) mod shares;
 pub(crate) mod standby;
 pub(crate) mod timer;
-pub(crate) mod timing;
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock, Weak};
@@ -106,18 +107,21 @@ use busy_poll::{BusyPoll, has_unread_request};
 use cpu_latency::Awake;
 pub(crate) use cpu_latency::KeepAwake;
 use parked::Parked;
-use pool::Pool;
+use pool::{Pool, Work};
+use request::Context;
+use shares::Depth;
 use standby::{Checks, Standby};
 use timer::Timer;
 
 /// Most threads for requests whose fence has opened: they come in thousands.
 const FENCE_THREADS: usize = 2;
 /// A few times what a change takes that finds everything in memory.
-const BRIEF_CHANGE: Duration = Duration::from_micros(250);
+pub(crate) const BRIEF_CHANGE: Duration = Duration::from_micros(250);
 
 /// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
 pub(crate) struct Workers {
     timer: Arc<Timer>,
+    depth: Depth,
     pool: Pool,
     waiters: Pool,
     fences: Parked,
@@ -136,9 +140,11 @@ impl Workers {
     /// `least_loops` never stand by.
     pub(crate) fn start(keep_awake: bool, least_loops: usize) -> Result<Workers> {
         let timer = Timer::start()?;
+        let depth = Depth::of_host();
         Ok(Workers {
-            pool: Pool::start("fencefs-work", pool::MOST)?,
-            waiters: Pool::on_demand("fencefs-close", pool::MOST),
+            depth,
+            pool: Pool::start("fencefs-work", depth.threads)?.with_depth(Work::Load, depth.buffers),
+            waiters: Pool::on_demand("fencefs-close", depth.threads),
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
             pace: Arc::new(Pace::new(BRIEF_CHANGE)),
             slow_changes: Arc::default(),
@@ -151,19 +157,28 @@ impl Workers {
         })
     }
 
-    /// Runs a job that may wait for the disk.
+    /// Runs a change that may wait for the disk, or for room.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.pool.run(timing::carry(job));
+        self.run_as(Work::Change, job);
     }
 
-    /// The same within a tenant's share of the threads.
-    pub(crate) fn run_for(&self, tenant: u32, job: impl FnOnce() + Send + 'static) {
-        self.pool.run_for(Some(tenant), timing::carry(job));
+    /// Runs a job of any kind, within the share of the current request's tenant.
+    pub(crate) fn run_as(&self, work: Work, job: impl FnOnce() + Send + 'static) {
+        self.pool.run_for(Context::current().tenant(), work, request::carry(job));
+    }
+
+    pub(crate) fn depth(&self) -> Depth {
+        self.depth
+    }
+
+    /// Whether so many changes run that a second thread and buffer for each writer would exceed the depth.
+    pub(crate) fn is_busy_changing(&self) -> bool {
+        self.pool.running(Work::Change) > self.depth.buffers / 2
     }
 
     /// Runs a job that waits for another request, apart from the threads which that request may need.
     pub(crate) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
-        self.waiters.run(timing::carry(job));
+        self.waiters.run_for(Context::current().tenant(), Work::Change, request::carry(job));
     }
 
     /// Requests that wait for a fence to open.
@@ -272,11 +287,12 @@ mod tests {
     #[test]
     fn waiting_jobs_leave_a_thread_for_the_job_that_they_wait_for() {
         let workers = Workers::start(false, 1).unwrap();
-        let (meeting, (sender, receiver)) = (Arc::new(Barrier::new(pool::MOST + 1)), mpsc::channel());
+        let (meeting, (sender, receiver)) =
+            (Arc::new(Barrier::new(workers.depth.threads + 1)), mpsc::channel());
         let meet = move || sender.send(meeting.wait()).unwrap();
-        (0..pool::MOST).for_each(|_| workers.run_waiting(meet.clone()));
+        (0..workers.depth.threads).for_each(|_| workers.run_waiting(meet.clone()));
         workers.run(meet);
         workers.settle(Duration::from_secs(60));
-        assert_eq!(receiver.try_iter().count(), pool::MOST + 1);
+        assert_eq!(receiver.try_iter().count(), workers.depth.threads + 1);
     }
 }

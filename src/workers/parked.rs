@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::pool::Pool;
+use super::request::Context;
 use super::timer::{Alarm, Timer};
-use super::timing::Timing;
 
 /// Something to be tried until it says that it is done; with `true` for the last time, and then it must be.
 pub(crate) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
@@ -69,9 +69,9 @@ impl Parked {
 
     /// Has a job wait that was tried when `seen` had changed.
     pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
-        let timing = Timing::current();
+        let context = Context::current();
         let timed = move |is_last| {
-            let _request = timing.clone().enter();
+            let _request = context.clone().enter();
             attempt(is_last)
         };
         self.0.park(seen, deadline, Box::new(timed));

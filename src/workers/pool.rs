@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use super::shares::Shares;
 use crate::error::Result;
 use crate::sync::spawn;
-
-/// Most threads that wait for the disk. Each program that does holds one.
-pub(crate) const MOST: usize = 64;
 
 /// How long a thread waits for another job before it ends.
 const LINGER: Duration = Duration::from_secs(10);
@@ -19,17 +17,28 @@ const LINGER: Duration = Duration::from_secs(10);
 /// Something to run on the pool.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
-/// Threads that begin jobs in order of arrival: as many as were needed at once lately, up to a number.
+/// The kinds of job. Each has its own places in a pool, so none queues behind another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Work {
+    /// A look-up, a listing, an open for reading or a short read.
+    Lookup,
+    /// A long read, which takes a buffer.
+    Load,
+    /// A change of a name. The kernel locks its directory meanwhile, so the look-ups there wait for it.
+    Name,
+    /// Everything else, such as a write, a close or an eviction.
+    Change,
+}
+
+/// Threads that begin each tenant's jobs of one kind in order of arrival: as many as were needed at once lately.
 pub(crate) struct Pool {
     name: String,
     /// One thread stays at rest.
     has_resident: bool,
-    most: usize,
     linger: Duration,
     shared: Arc<Shared>,
 }
 
-#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     given: Condvar,
@@ -38,42 +47,22 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// By order of arrival.
+    /// The jobs that have a place, and wait for a thread.
     waiting: VecDeque<Given>,
-    shares: BTreeMap<u32, Share>,
+    /// The places for each kind of [`Work`].
+    shares: Vec<Shares<Given>>,
     arrivals: u64,
     /// Those that wait or run, with what they have given away.
     unfinished: BTreeMap<u64, usize>,
     threads: usize,
-    idle: usize,
     ended: bool,
 }
 
 struct Given {
     number: u64,
-    owner: Option<u32>,
+    work: Work,
+    tenant: Option<u32>,
     job: Job,
-}
-
-/// The jobs of one owner.
-#[derive(Default)]
-struct Share {
-    /// How many run, or wait for a thread.
-    admitted: usize,
-    /// Those beyond the owner's share.
-    held: VecDeque<Given>,
-}
-
-impl State {
-    /// Passes the place of a finished job to its owner's next one, which queues behind those of other owners.
-    fn pass_on(&mut self, owner: u32) {
-        let Some(share) = self.shares.get_mut(&owner) else { return };
-        match share.held.pop_front() {
-            Some(next) => self.waiting.push_back(next),
-            None if share.admitted > 1 => share.admitted -= 1,
-            None => _ = self.shares.remove(&owner),
-        }
-    }
 }
 
 thread_local! {
@@ -93,7 +82,16 @@ impl Pool {
 
     /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
     pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
-        Pool { name: name.to_owned(), has_resident: false, most, linger: LINGER, shared: Arc::default() }
+        let state =
+            State { shares: [most; Work::Change as usize + 1].map(Shares::new).into(), ..State::default() };
+        let shared = Shared { state: Mutex::new(state), given: Condvar::new(), done: Condvar::new() };
+        Pool { name: name.to_owned(), has_resident: false, linger: LINGER, shared: Arc::new(shared) }
+    }
+
+    /// Gives one kind of job another depth than `most`.
+    pub(super) fn with_depth(self, work: Work, depth: usize) -> Pool {
+        self.shared.state.lock().shares[work as usize] = Shares::new(depth);
+        self
     }
 
     /// Starts a thread that is counted already.
@@ -103,11 +101,11 @@ impl Pool {
     }
 
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.run_for(None, job);
+        self.run_for(None, Work::Change, job);
     }
 
-    /// Runs a job. The jobs of one owner get at most half of the threads.
-    pub(crate) fn run_for(&self, owner: Option<u32>, job: impl FnOnce() + Send + 'static) {
+    /// Runs a job within its tenant's share of the threads.
+    pub(crate) fn run_for(&self, tenant: Option<u32>, work: Work, job: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
         // What a job of this pool gives away is a part of it.
         let above = AT.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
@@ -116,15 +114,11 @@ impl Pool {
             state.arrivals
         });
         *state.unfinished.entry(number).or_default() += 1;
-        let given = Given { number, owner, job: Box::new(job) };
-        if let Some(share) = owner.map(|owner| state.shares.entry(owner).or_default()) {
-            if share.admitted >= self.most.div_ceil(2) {
-                return share.held.push_back(given);
-            }
-            share.admitted += 1;
-        }
+        let given = Given { number, work, tenant, job: Box::new(job) };
+        let Some(given) = state.shares[work as usize].enter(tenant, given) else { return };
         state.waiting.push_back(given);
-        let is_short = state.waiting.len() > state.idle && state.threads < self.most;
+        let places = state.shares.iter().map(Shares::taken).sum();
+        let is_short = state.threads < places;
         state.threads += usize::from(is_short);
         let threads = state.threads;
         drop(state);
@@ -137,6 +131,11 @@ impl Pool {
                 self.shared.work(Duration::ZERO);
             }
         }
+    }
+
+    /// How many jobs of a kind run.
+    pub(super) fn running(&self, work: Work) -> usize {
+        self.shared.state.lock().shares[work as usize].taken()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -167,15 +166,14 @@ impl Shared {
     fn work(&self, linger: Duration) {
         let mut state = self.state.lock();
         loop {
-            if let Some(Given { number, owner, job }) = state.waiting.pop_front() {
+            if let Some(Given { number, work, tenant, job }) = state.waiting.pop_front() {
                 drop(state);
                 let outer = AT.replace(Some((self, number)));
                 job();
                 AT.set(outer);
                 state = self.state.lock();
-                if let Some(owner) = owner {
-                    state.pass_on(owner);
-                }
+                let next = state.shares[work as usize].leave(tenant);
+                state.waiting.extend(next);
                 let parts = state.unfinished.entry(number).or_insert(1);
                 *parts -= 1;
                 if *parts == 0 {
@@ -185,9 +183,7 @@ impl Shared {
             } else if state.ended {
                 return;
             } else {
-                state.idle += 1;
                 let timed_out = self.given.wait_for(&mut state, linger).timed_out();
-                state.idle -= 1;
                 if timed_out && state.waiting.is_empty() {
                     state.threads -= 1;
                     return;
@@ -202,6 +198,7 @@ mod tests {
     use super::*;
     use std::sync::{Barrier, mpsc};
 
+    const MOST: usize = 64;
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
@@ -235,20 +232,25 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_gets_half_of_the_threads_and_its_other_jobs_follow_in_order() {
-        let pool = Pool::start("test", 2).unwrap();
+    fn a_job_queues_only_behind_its_own_tenants_jobs_of_its_kind() {
+        let pool = Pool::start("test", 1).unwrap();
         let (open, gate) = mpsc::channel::<()>();
         let (tell, told) = mpsc::channel();
-        pool.run_for(Some(1), move || _ = gate.recv());
-        for (owner, name) in [(1, "second"), (1, "third"), (2, "other")] {
+        let run = |tenant, work, name| {
             let tell = tell.clone();
-            pool.run_for(Some(owner), move || tell.send(name).unwrap());
+            pool.run_for(Some(tenant), work, move || tell.send(name).unwrap());
+        };
+        pool.run_for(Some(1), Work::Change, move || _ = gate.recv());
+        run(1, Work::Change, "second");
+        run(1, Work::Change, "third");
+        for (tenant, work) in [(2, Work::Change), (1, Work::Load), (1, Work::Lookup), (1, Work::Name)] {
+            run(tenant, work, "other");
+            assert_eq!(told.recv_timeout(LONG), Ok("other"));
         }
-        assert_eq!(told.recv_timeout(LONG), Ok("other"));
         drop(open);
         pool.settle(LONG);
         assert_eq!(Vec::from_iter(told.try_iter()), ["second", "third"]);
-        assert!(pool.shared.state.lock().shares.is_empty());
+        assert_eq!(pool.running(Work::Change), 0);
     }
 
     #[test]

@@ -76,7 +76,7 @@ use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;
-use crate::workers::timing::carry;
+use crate::workers::request::carry;
 use invalidate::Invalidation;
 use lanes::{Lane, Lanes};
 

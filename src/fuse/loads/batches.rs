@@ -18,6 +18,7 @@ use crate::fuse::namespace::access::require;
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::{Handles, Pace};
 use crate::store::NodeId;
+use crate::workers::pool::Work;
 
 /// An open that sleeps and takes longer than this has waited for the disk.
 const COLD_OPEN: Duration = Duration::from_micros(80);
@@ -69,7 +70,7 @@ impl Fs {
     fn read_ahead(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
         for id in names.iter().filter_map(|name| self.store.child(dir, name)) {
             let (store, through) = (Arc::clone(&self.store), Arc::clone(through));
-            self.workers.run(move || store.prepare_to_lend(id, &through));
+            self.workers.run_as(Work::Lookup, move || store.prepare_to_lend(id, &through));
         }
     }
 

@@ -43,6 +43,7 @@ use crate::key::RecordKind;
 use crate::os::kernel::longest_fuse_name;
 use crate::store::status::SpaceReport;
 use crate::store::{NodeId, ROOT};
+use crate::workers::pool::Work;
 
 /// What MKDIR, MKNOD and SYMLINK make.
 pub(crate) enum NewEntry {
@@ -60,7 +61,7 @@ impl Fs {
             Inode::Node(id) => id != ROOT,
             Inode::Virtual(v) => v.is_by_key(),
         });
-        Plan { waits, ..Plan::change(!waits) }
+        Plan { work: Work::Name, waits, ..Plan::change(!waits) }
     }
 
     /// The plan of a change of existing names. It follows the last closes at and below them.

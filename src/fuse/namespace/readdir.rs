@@ -30,6 +30,7 @@ use crate::fuse::writes::state::Event;
 use crate::fuse::{Fs, Inode, NO_CACHE};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
+use crate::workers::pool::Work;
 
 /// Most entries that one listing request gathers.
 const LIST_BATCH: usize = 128;
@@ -100,7 +101,7 @@ impl Fs {
                 || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
             let lister = Arc::clone(fs);
             let list = move || lister.answer_listing(who, ino, offset, reply);
-            if is_slow { fs.workers.run(list) } else { list() }
+            if is_slow { fs.workers.run_as(Work::Lookup, list) } else { list() }
         });
     }
 
@@ -113,7 +114,7 @@ impl Fs {
         if !page.entries.is_empty() || self.cache.end_listing(dir, who.tid, page.at) {
             return page.reply.send(listed);
         }
-        Arc::clone(&self).workers.run(move || {
+        Arc::clone(&self).workers.run_as(Work::Lookup, move || {
             self.cache.spoil_listing(ino);
             page.reply.send(listed);
         });

@@ -225,7 +225,7 @@ impl Fs {
             _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if open.uses.cut.cause.get().is_some() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if flags.writes() && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
-            None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            None if self.is_uncached(open) => FopenFlags::FOPEN_DIRECT_IO,
             // An overwrite of an empty value shares its inode, and with that its length and page cache.
             None if size_bytes == 0 && !flags.writes() && self.cache.maps_uncached() => {
                 FopenFlags::FOPEN_DIRECT_IO
@@ -249,13 +249,12 @@ impl Fs {
     }
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
-    /// read at that moment would cache the old bytes.
-    fn is_uncached(&self, open: &OpenInode, flags: Flags) -> bool {
-        let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
+    /// read at that moment would cache the old bytes. A writer also saves a copy, since the store's filesystem caches the value.
+    fn is_uncached(&self, open: &OpenInode) -> bool {
         // Its writer may still be on the inode that it has replaced.
         let is_written = || open.is_written() || self.writes.is_open(open.node);
         // An inode without a key may have been told the length of its successor.
-        let may_mislead = || is_written() && !only_makes || !self.store.is_named(open.node);
+        let may_mislead = || is_written() || !self.store.is_named(open.node);
         self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
     }
 }

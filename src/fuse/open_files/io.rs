@@ -80,6 +80,7 @@ impl Fs {
     }
 
     fn content(&self, handle: &Handle) -> Result<Content> {
+        handle.await_write();
         let span = handle.open.span.filter(|_| handle.only_reads());
         let moved = if span.is_some() { self.moved(&handle.open)? } else { None };
         let file = Arc::clone(moved.unwrap_or(&handle.file));
@@ -88,6 +89,7 @@ impl Fs {
 
     /// Attributes of what an open inode holds.
     pub(in crate::fuse) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
+        open.writing.as_ref().inspect(|writing| writing.await_write());
         let Some(span) = open.span else { return os::stat(&*open.file) };
         match self.moved(open)? {
             Some(moved) => os::stat(&**moved),
@@ -145,10 +147,17 @@ impl Fs {
     }
 
     /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
-    /// because the reply to another process's create resets the length.
-    pub(super) fn write(&self, request: WriteRequest, data: &[u8], may_evict: bool) -> Result<u32> {
+    /// because the reply to another process's create resets the length. If this calls `answer_early`, an error only fails the value.
+    pub(super) fn write(
+        &self,
+        request: WriteRequest,
+        data: &[u8],
+        may_evict: bool,
+        answer_early: impl FnOnce(),
+    ) -> Result<u32> {
         let WriteRequest { who, fh, offset, .. } = request;
         let handle = self.handle(fh)?;
+        handle.await_write();
         handle.admitted()?;
         let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
@@ -165,8 +174,12 @@ impl Fs {
             writing.step(Event::Wrote(self.opens.processes.recent(who)));
             writing.hash_write(at, data);
         }
+        let behind = self.begin_write_behind(&handle, request, data.len()).inspect(|_| answer_early());
         let write = if request.is_direct(data.len()) { direct::write_all_at } else { File::write_all_at };
-        let write = || write(&handle.file, data, at).map_err(|e| Error::os("cannot write a value", e));
+        let write = || {
+            step!("write.data");
+            write(&handle.file, data, at).map_err(|e| Error::os("cannot write a value", e))
+        };
         let written = match may_evict {
             true => self.store.capacity().within_filesystem_quota(handle.open.home.number, write),
             false => write(),
@@ -178,6 +191,7 @@ impl Fs {
         drop(tracked);
         written?;
         self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        drop(behind);
         if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
             self.changed_behind(writing);
         }
@@ -220,6 +234,7 @@ impl Fs {
     /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
     pub(in crate::fuse) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
         let handle = self.kept_handle(fh)?;
+        handle.await_write();
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
         match handle.writing.as_ref().filter(|_| !is_edited) {
@@ -252,9 +267,10 @@ impl Fs {
     /// COPY_FILE_RANGE between two open files of the mount.
     pub(in crate::fuse) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
         let (source, target) = (self.handle(from.fh)?, self.handle(to.fh)?);
+        target.await_write();
         target.admitted()?;
-        source.check_whole()?;
         let content = self.content(&source)?;
+        source.check_whole()?;
         let Span { offset, bytes } = content.span_of(from.offset, length.min(1 << 30));
         let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
         self.room_to_write(&target, to.offset, left.min(bytes))?;

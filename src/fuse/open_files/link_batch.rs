@@ -16,10 +16,13 @@ use crate::fuse::caller::Caller;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
 use crate::fuse::writes::{EntryName, rules};
+use crate::os::Pace;
 use crate::os::kernel::longest_fuse_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 use crate::sync::Mutex;
+use crate::workers::BRIEF_CHANGE;
+use crate::workers::pool::Work;
 
 /// One call of the ioctl.
 struct Linking {
@@ -53,7 +56,8 @@ impl Fs {
         };
         let own = Arc::clone(&call);
         let run = move |fs: &Arc<Fs>, _: &_| may_wait().and_then(|()| fs.link_rest(&own));
-        self.schedule(Plan { waits: true, ..Plan::READ }, reply, run, move |fs, reply: ReplyIoctl, done| {
+        let plan = Plan { work: Work::Change, waits: true, ..Plan::READ };
+        self.schedule(plan, reply, run, move |fs, reply: ReplyIoctl, done| {
             let (mut errors, links) = (call.errors.lock(), &call.batch.links);
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
@@ -79,10 +83,15 @@ impl Fs {
     }
 
     /// Links the files that have no result yet. Fails where the request must be run again.
-    fn link_rest(&self, call: &Linking) -> Result<()> {
+    fn link_rest(self: &Arc<Self>, call: &Arc<Linking>) -> Result<()> {
         let done = call.errors.lock().len();
-        for link in call.batch.links.iter().skip(done) {
-            let error = match self.link_one(call, link) {
+        let pace = Pace::new(BRIEF_CHANGE);
+        let mut has_prepared = false;
+        for (place, link) in call.batch.links.iter().enumerate().skip(done) {
+            if !pace.is_quick() && !std::mem::replace(&mut has_prepared, true) {
+                self.prepare_links(call, place + 1);
+            }
+            let error = match pace.of(|| self.link_one(call, link)) {
                 Err(e) if e.kind() == Kind::Busy || e.is_repeatable() => return Err(e),
                 Err(e) => errno(&e).code(),
                 Ok(()) => 0,
@@ -92,7 +101,32 @@ impl Fs {
         Ok(())
     }
 
-    fn link_one(&self, call: &Linking, Link { inode, name }: &Link) -> Result<()> {
+    /// Has other threads prepare the links from `first` on, so that their waits for the disk overlap.
+    fn prepare_links(self: &Arc<Self>, call: &Arc<Linking>, first: usize) {
+        for place in first..call.batch.links.len() {
+            let fs = Arc::clone(self);
+            let call = Arc::downgrade(call);
+            // The link itself meets and reports any error.
+            self.workers.run(move || {
+                drop(call.upgrade().map(|call| fs.prepare_link(&call, &call.batch.links[place])))
+            });
+        }
+    }
+
+    fn prepare_link(&self, call: &Linking, link: &Link) -> Result<()> {
+        let writing = self.file_to_link(call, link)?;
+        // A link that has begun needs no help.
+        let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
+        self.store.prepare_to_link(&mut staged, call.dir, &link.name)
+    }
+
+    fn link_one(&self, call: &Linking, link: &Link) -> Result<()> {
+        let writing = self.file_to_link(call, link)?;
+        self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &*link.name))
+    }
+
+    /// The unnamed file of a link, if the caller may give it that name.
+    fn file_to_link(&self, call: &Linking, Link { inode, name }: &Link) -> Result<Arc<PendingWrite>> {
         let writing = self.unnamed(self.inodes.node(INodeNo(*inode))?).ok_or_else(not_own)?;
         let origin = call.through.state(|write| write.origin);
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
@@ -106,6 +140,6 @@ impl Fs {
             return Err(Error::new(Kind::NameTooLong, "the kernel passes on no name of that length"));
         }
         self.unreserved(call.dir, name)?;
-        self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &**name))
+        Ok(writing)
     }
 }

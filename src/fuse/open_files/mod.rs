@@ -26,3 +26,4 @@ mod sync;
 pub(super) mod table;
 mod transfer;
 mod unnamed;
+mod write_behind;

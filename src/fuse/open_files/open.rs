@@ -41,6 +41,7 @@ use crate::fuse::writes::ticket::Arrival;
 use crate::fuse::{Fs, Inode};
 use crate::os;
 use crate::store::NodeId;
+use crate::workers::pool::Work;
 
 /// What a descriptor of an inode writes.
 enum Written {
@@ -72,8 +73,9 @@ impl Fs {
             () if flags.truncates() && who.arrival == Arrival::Found || self.store.is_cold(id) => RunOn::Pool,
             () => RunOn::Loop,
         };
+        let work = if changes { Work::Change } else { Work::Lookup };
         self.schedule(
-            Plan { on, waits: true, after: self.closing_of(id) },
+            Plan { on, work, waits: true, after: self.closing_of(id) },
             OpenReply::Open(reply),
             move |fs, reply| fs.open_looked_up(Opening { who, flags, reply }, id),
             move |fs, reply, done| match (fs.conclude_open(who, id, done), reply) {

@@ -12,13 +12,12 @@ use parking_lot::Mutex;
 use crate::os::Timespec;
 use crate::os::direct::AlignedBuffer;
 use crate::store::NodeId;
+use crate::workers::shares::may_take;
 
 /// The kernel's longest READ.
 pub(super) const PART_BYTES: u64 = 1 << 20;
-/// A tenant with this many parts keeps the drive busy. Reading further ahead would only delay other tenants.
+/// The parts of one reader.
 const MOST_AHEAD: usize = 8;
-const MOST_OF_TENANT: usize = 16;
-const MOST_PARTS: usize = 64;
 /// How long a part waits for a reader that has paused.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(1);
 
@@ -77,8 +76,8 @@ pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
 }
 
 impl Parts {
-    /// Finds the parts for a request, which must lie within the value. Only a request that `is_load` adds parts.
-    pub(super) fn claim(&self, reader: Reader, request: &Range<u64>, is_load: bool, now: Instant) -> Claim {
+    /// Finds the parts for a request, which must lie within the value. It adds parts within its tenant's share of `depth`.
+    pub(super) fn claim(&self, reader: Reader, request: &Range<u64>, depth: usize, now: Instant) -> Claim {
         let mut table = self.0.lock();
         for entry in table.0.iter_mut().filter(|entry| entry.reader == reader) {
             entry.last_request = now;
@@ -87,10 +86,9 @@ impl Parts {
         }
         table.drop_unwanted(now);
         let mut claim = Claim::default();
-        let most = if is_load { MOST_OF_TENANT } else { 0 };
         let mut next = request.start;
         while next < request.end {
-            let found = table.find(reader, next).or_else(|| table.add(reader, next, most, now));
+            let found = table.find(reader, next).or_else(|| table.add(reader, next, depth, now));
             let Some(at) = found else { return Claim::default() };
             let entry = &mut table.0[at];
             next = entry.part.range.end;
@@ -99,9 +97,9 @@ impl Parts {
         }
         // The window grows with what the reader has asked for.
         let end = reader.size_bytes.min(request.end.saturating_mul(MOST_AHEAD as u64));
-        for start in (next..end).step_by(PART_BYTES as usize) {
+        for start in (next..end).step_by(PART_BYTES as usize).take(MOST_AHEAD - 1) {
             if table.find(reader, start).is_none() {
-                let Some(at) = table.add(reader, start, most.min(MOST_AHEAD), now) else {
+                let Some(at) = table.add(reader, start, depth, now) else {
                     break;
                 };
                 claim.ahead.push(Arc::clone(&table.0[at].part));
@@ -135,10 +133,10 @@ impl Table {
         self.0.iter().position(|entry| entry.reader == reader && entry.part.range.contains(&start))
     }
 
-    /// Adds a part, unless the table is full or the tenant has `most` parts.
-    fn add(&mut self, reader: Reader, start: u64, most: usize, now: Instant) -> Option<usize> {
+    /// Adds a part, unless the tenant has its share of them.
+    fn add(&mut self, reader: Reader, start: u64, depth: usize, now: Instant) -> Option<usize> {
         let of_tenant = self.0.iter().filter(|entry| entry.reader.tenant == reader.tenant).count();
-        if of_tenant >= most || self.0.len() >= MOST_PARTS {
+        if !may_take(depth, of_tenant, self.0.len()) {
             return None;
         }
         let end = reader.size_bytes.min((start / PART_BYTES + 1) * PART_BYTES);
@@ -152,6 +150,7 @@ impl Table {
 mod tests {
     use super::*;
 
+    const DEPTH: usize = 8;
     const FIRST: Range<u64> = 0..PART_BYTES - 1;
 
     fn reader(tenant: u32, handle: u64) -> Reader {
@@ -176,7 +175,7 @@ mod tests {
             let mut ahead = Vec::new();
             for start in (0..reader.size_bytes).step_by(step as usize) {
                 let request = start..reader.size_bytes.min(start + step);
-                let claim = parts.claim(reader, &request, true, now);
+                let claim = parts.claim(reader, &request, DEPTH, now);
                 let covered = claim.needed.iter().map(|part| overlap(&part.range, &request).count());
                 assert_eq!(covered.sum::<usize>(), request.count());
                 ahead.extend(claim.ahead.iter().map(|part| part.range.start / PART_BYTES));
@@ -186,23 +185,30 @@ mod tests {
     }
 
     #[test]
+    fn each_reader_of_a_tenant_has_its_own_parts() {
+        let parts = Parts::default();
+        let claim = |handle| count(parts.claim(reader(1, handle), &FIRST, 20, Instant::now()));
+        assert_eq!([1, 2, 3, 4].map(claim), [8, 8, 4, 0]);
+    }
+
+    #[test]
     fn a_tenant_and_the_mount_have_limited_parts() {
         let parts = Parts::default();
         let now = Instant::now();
         let taken_by = |tenant| -> usize {
-            (0..100).map(|handle| count(parts.claim(reader(tenant, handle), &FIRST, true, now))).sum()
+            (0..100).map(|handle| count(parts.claim(reader(tenant, handle), &FIRST, DEPTH, now))).sum()
         };
-        assert_eq!([1, 2, 3, 4, 5].map(taken_by), [16, 16, 16, 16, 0]);
+        assert_eq!([1, 2, 3, 4, 5].map(taken_by), [8, 4, 2, 1, 1]);
     }
 
     #[test]
     fn a_reader_that_closes_or_pauses_gives_up_the_parts_that_no_thread_has() {
         let parts = Parts::default();
         let now = Instant::now();
-        let _being_read = parts.claim(reader(1, 1), &FIRST, true, now).needed;
+        let _being_read = parts.claim(reader(1, 1), &FIRST, DEPTH, now).needed;
         parts.release(Stream::Direct(1));
-        assert_eq!(count(parts.claim(reader(1, 2), &FIRST, true, now)), 7);
-        assert_eq!(count(parts.claim(reader(1, 3), &FIRST, true, now)), 1);
-        assert_eq!(count(parts.claim(reader(1, 4), &FIRST, true, now + KEPT_FOR)), 7);
+        assert_eq!(count(parts.claim(reader(1, 2), &FIRST, DEPTH, now)), 7);
+        assert_eq!(count(parts.claim(reader(1, 3), &FIRST, DEPTH, now)), 0);
+        assert_eq!(count(parts.claim(reader(1, 4), &FIRST, DEPTH, now + KEPT_FOR)), 7);
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::pending_write::PendingWrite;
 use crate::fuse::Fs;
 use crate::store::NodeId;
+use crate::workers::pool::Work;
 use crate::workers::proc_task;
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
@@ -17,14 +18,19 @@ const CLOSE_WAIT: Duration = Duration::from_millis(1);
 const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
 
 impl Fs {
-    /// The writes for a node's key whose last close may be on its way.
+    /// The writes for a node's key whose last close may be on its way, and the node's own if it is behind its answers.
     pub(crate) fn closing_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        self.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
+        let behind = self.opens.node(id).and_then(|open| open.writing.clone()).filter(|it| it.is_behind());
+        self.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).chain(behind).collect()
     }
 
-    /// The writes under a name, or in all of `dir`, whose last close may be on its way.
+    /// The writes under a name, or in all of `dir`, whose last close may be on its way, or that are behind their answers.
     pub(crate) fn closing_at(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<PendingWrite>> {
-        self.writes.at(dir, name).into_iter().filter(|writing| writing.may_be_closing()).collect()
+        self.writes
+            .at(dir, name)
+            .into_iter()
+            .filter(|writing| writing.may_be_closing() || writing.is_behind())
+            .collect()
     }
 
     /// The other writes of a staged value's key whose last close may be on its way. The last close wins, so theirs must end first.
@@ -44,7 +50,7 @@ impl Fs {
     /// Runs `then` at once, or when the last closes that may be on their way have ended.
     pub(crate) fn once_closed(
         self: &Arc<Self>,
-        closing: Vec<Arc<PendingWrite>>,
+        mut closing: Vec<Arc<PendingWrite>>,
         then: impl FnOnce(&Arc<Self>) + Send + 'static,
     ) {
         if closing.is_empty() {
@@ -52,8 +58,12 @@ impl Fs {
         }
         let fs = Arc::clone(self);
         self.workers.run_waiting(move || {
+            for writing in &closing {
+                writing.await_write();
+            }
+            closing.retain(|writing| writing.may_be_closing() || !writing.is_staged());
             fs.wait_for_close(&closing);
-            Arc::clone(&fs).workers.run(move || then(&fs));
+            Arc::clone(&fs).workers.run_as(Work::Lookup, move || then(&fs));
         });
     }
 

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
+
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::writes::rules::{self, OpenFacts, OpenRule, Relation, Visibility};
@@ -38,6 +40,8 @@ pub(crate) struct PendingWrite {
     /// A moment after its file was created.
     pub(super) begun: Timespec,
     pub(super) checksum: Option<Arc<StreamingChecksum>>,
+    /// Locked exclusively through a write that is answered already (`write_behind.rs`).
+    pub(super) behind: RwLock<()>,
     flushed_at: Mutex<Instant>,
     /// Set once an opener may be writing without a descriptor, so that no FLUSH would report its death.
     opener_exit: OnceLock<Option<ExitWatch>>,
@@ -77,6 +81,7 @@ impl Writes {
             begun: Timespec::now(),
             checksum: staged.passing().cloned(),
             staged: Mutex::new(staged),
+            behind: RwLock::default(),
             flushed_at: Mutex::new(Instant::now()),
             opener_exit: OnceLock::new(),
         });
@@ -149,13 +154,24 @@ impl PendingWrite {
         Some(self.staged.lock()).filter(|staged| !staged.is_published()).map(|mut staged| change(&mut staged))
     }
 
+    /// Whether a write is answered and not ended.
+    pub(super) fn is_behind(&self) -> bool {
+        self.behind.is_locked_exclusive()
+    }
+
+    /// Waits until the file has all writes that were answered, or the value has failed.
+    pub(crate) fn await_write(&self) {
+        drop(self.behind.read());
+    }
+
     /// The attributes of its file; zeros where they cannot be read.
     pub(super) fn attr(&self) -> Attr {
+        self.await_write();
         os::stat(&*self.file).unwrap_or_default()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        os::stat(&*self.file).is_ok_and(|a| a.size_bytes == 0)
+        !self.is_behind() && os::stat(&*self.file).is_ok_and(|a| a.size_bytes == 0)
     }
 
     pub(crate) fn is_opener(&self, who: Caller) -> bool {
@@ -300,6 +316,7 @@ impl PendingWrite {
     }
 
     pub(crate) fn truncate(&self, size_bytes: u64) -> Result<()> {
+        self.await_write();
         self.checksum.iter().for_each(|checksum| checksum.cut(size_bytes));
         self.integrity.note_deallocation(size_bytes);
         self.step(Event::Truncated(Truncation::OfAnyValue));

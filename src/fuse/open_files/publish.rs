@@ -25,10 +25,12 @@ impl Fs {
             return Err(e).inspect_err(|e| self.fail(writing, e));
         }
         if writing.state(|write| write.is_synced && write.is_staged()) {
+            writing.await_write();
             let written_out = writing.staged.lock().write_out();
             written_out.inspect_err(|e| self.fail(writing, e))?;
         }
         let mut staged = self.writes.lock_to_publish(writing.node, &writing.staged);
+        writing.await_write();
         if !still_open && staged.is_staged() && self.yields_to_key(writing)? {
             staged.discard();
         }

@@ -19,6 +19,7 @@ use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::fuse::{CLOCK_TICK, Fs};
 use crate::os::{self, Timespec, direct};
+use crate::workers::pool::Work;
 
 /// The coarsest time stamps of a store's filesystem, which ext4 has with inodes of 128 bytes.
 const WHOLE_SECONDS: Duration = Duration::from_secs(1);
@@ -87,7 +88,8 @@ impl Fs {
         }
         let tenant = handle.open.home.number;
         let reader = Reader { stream, tenant, size_bytes: attr.size_bytes, ctime: attr.ctime };
-        let claim = self.opens.parts.claim(reader, &range, is_load, Instant::now());
+        let depth = if is_load { self.workers.depth().buffers } else { 0 };
+        let claim = self.opens.parts.claim(reader, &range, depth, Instant::now());
         if !claim.ahead.is_empty() {
             let unread = claim.needed.iter().filter(|part| part.data.get().is_none());
             for part in unread.chain(&claim.ahead) {
@@ -99,10 +101,9 @@ impl Fs {
 
     fn read_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<Part>) {
         let fs = Arc::clone(self);
-        let tenant = handle.open.home.number;
         let handle = Arc::downgrade(handle);
         let part = Arc::downgrade(part);
-        self.workers.run_for(tenant, move || {
+        self.workers.run_as(Work::Load, move || {
             if let Some((handle, part)) = handle.upgrade().zip(part.upgrade()) {
                 fs.data_of(&handle, &part);
             }

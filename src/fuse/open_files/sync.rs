@@ -48,6 +48,7 @@ impl Fs {
         }
         // The lock waits for a publication under way, and keeps the next one from missing a failure of this sync.
         let mut staged = writing.staged.lock();
+        writing.await_write();
         if !staged.is_published() {
             staged.write_out()?;
         }

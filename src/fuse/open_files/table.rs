@@ -153,6 +153,11 @@ impl Handle {
         self.writing.as_ref().or(self.open.writing.as_ref())
     }
 
+    /// Waits until its file has all writes that were answered.
+    pub(super) fn await_write(&self) {
+        self.write().inspect(|writing| writing.await_write());
+    }
+
     /// Fails if its file is a staged value that may have lost data, or a discarded value that is being emptied.
     pub(crate) fn check_whole(&self) -> Result<()> {
         let cut = &self.open.uses.cut;

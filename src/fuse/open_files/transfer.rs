@@ -17,6 +17,7 @@ use crate::error::{Error, Kind};
 use crate::fuse::Fs;
 use crate::fuse::reply::{Answer, errno};
 use crate::os::direct::AlignedBuffer;
+use crate::workers::pool::Work;
 
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
 const INLINE_READ_BYTES: u32 = 64 << 10;
@@ -78,7 +79,6 @@ impl Fs {
         }
     }
 
-    /// A long read runs within its tenant's share of the pool.
     fn read_on_pool(
         self: &Arc<Self>,
         handle: Arc<Handle>,
@@ -86,9 +86,8 @@ impl Fs {
         read: impl FnOnce(&Fs, &Handle) + Send + 'static,
     ) {
         let fs = Arc::clone(self);
-        let tenant = handle.open.home.number;
-        let job = move || read(&fs, &handle);
-        if size > INLINE_READ_BYTES { self.workers.run_for(tenant, job) } else { self.workers.run(job) }
+        let work = if size > INLINE_READ_BYTES { Work::Load } else { Work::Lookup };
+        self.workers.run_as(work, move || read(&fs, &handle));
     }
 
     /// WRITE.
@@ -103,7 +102,11 @@ impl Fs {
             || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
         let capacity = self.store.capacity();
         let needs_room = || capacity.has_filesystem_quota() || capacity.could_fill_disk(data.len() as u64);
-        if !request.is_direct(data.len()) && !needs_grant() && !needs_room() {
+        if !request.is_direct(data.len())
+            && !needs_grant()
+            && !needs_room()
+            && self.written_behind(request.fh).is_none()
+        {
             return self.write_and_answer(request, data, false, reply);
         }
         let fs = Arc::clone(self);
@@ -133,7 +136,15 @@ impl Fs {
         may_evict: bool,
         reply: ReplyWrite,
     ) {
-        match self.write(request, data, may_evict) {
+        let mut unanswered = Some(reply);
+        let answer_early = || {
+            if let Some(reply) = unanswered.take() {
+                reply.written(data.len() as u32);
+            }
+        };
+        let written = self.write(request, data, may_evict, answer_early);
+        let Some(reply) = unanswered else { return };
+        match written {
             // After a write that bypassed its cache, the kernel sends no FSYNC.
             Ok(n) if request.has(libc::O_DSYNC) => {
                 self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| {

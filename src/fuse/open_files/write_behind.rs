@@ -1,0 +1,66 @@
+//! Answers a long O_DIRECT write of a new value before the disk has it, so that the kernel copies the next meanwhile.
+//!
+//! A value has at most one such write. Whatever reads, measures, changes or publishes the value waits for it.
+//!
+//! # Reads and writes (docs/reference/files.md)
+//!
+//! Without passthrough, an O_DIRECT write of 1 MiB or more to a new value can return before the disk has its last
+//! MiB. If the disk then fails, the value is never published, and its next write, fsync, close or link reports
+//! the error.
+
+use std::sync::Arc;
+
+use fuser::FileHandle;
+use parking_lot::RwLockWriteGuard;
+
+use super::pending_write::PendingWrite;
+use super::request::WriteRequest;
+use super::table::Handle;
+use crate::fuse::writes::state::Write;
+use crate::fuse::{Fs, MAX_WRITE_BYTES};
+
+impl Fs {
+    /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
+    pub(super) fn begin_write_behind<'a>(
+        &self,
+        handle: &'a Handle,
+        request: WriteRequest,
+        length: usize,
+    ) -> Option<RwLockWriteGuard<'a, ()>> {
+        // Only a request of the full length can have a successor from the same call.
+        let is_full = length + rustix::param::page_size() > MAX_WRITE_BYTES as usize;
+        if !is_full || !request.is_direct(length) || request.has(libc::O_DSYNC) {
+            return None;
+        }
+        let sees_all_uses = !self.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
+        // A lack of room is reported by the write that meets it.
+        let has_room = self.store.has_ample_room() && !self.store.capacity().has_filesystem_quota();
+        if !sees_all_uses || !has_room || self.workers.is_busy_changing() {
+            return None;
+        }
+        let writing = handle.writing.as_ref()?;
+        // A publication holds this lock from its wait for the last write to its end.
+        let staged = writing.staged.try_lock()?;
+        (staged.is_staged() && !writing.state(Write::is_deferred)).then(|| writing.behind.write())
+    }
+
+    /// The value of a handle, if it has a write that is answered and not ended.
+    pub(super) fn written_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
+        self.opens.handle(fh.0)?.write().filter(|writing| writing.is_behind()).cloned()
+    }
+
+    /// Runs a request about a handle once its answered writes have ended. The event loop does not wait for that.
+    pub(in crate::fuse) fn once_written(
+        self: &Arc<Self>,
+        fh: FileHandle,
+        then: impl FnOnce(&Arc<Fs>) + Send + 'static,
+    ) {
+        let Some(writing) = self.written_behind(fh) else { return then(self) };
+        let fs = Arc::clone(self);
+        self.workers.run(move || {
+            writing.await_write();
+            drop(writing);
+            then(&fs);
+        });
+    }
+}

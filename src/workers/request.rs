@@ -1,0 +1,54 @@
+//! Follows a request across threads. It is dropped when the last job that may answer it has ended.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+/// A request that is not answered yet.
+pub(crate) trait Request: Send + Sync {
+    /// The tenant whose share of the threads its jobs use.
+    fn tenant(&self) -> Option<u32>;
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<dyn Request>>> = const { RefCell::new(None) };
+}
+
+/// The request that a thread works for, if any.
+#[derive(Clone)]
+pub(crate) struct Context(Option<Arc<dyn Request>>);
+
+/// Makes a request the current one of its thread until it is dropped.
+pub(crate) struct Entered(Option<Arc<dyn Request>>);
+
+impl Context {
+    pub(crate) fn begin(request: impl Request + 'static) -> Context {
+        Context(Some(Arc::new(request)))
+    }
+
+    pub(crate) fn current() -> Context {
+        Context(CURRENT.with_borrow(Clone::clone))
+    }
+
+    pub(super) fn tenant(&self) -> Option<u32> {
+        self.0.as_ref()?.tenant()
+    }
+
+    pub(crate) fn enter(self) -> Entered {
+        Entered(CURRENT.replace(self.0))
+    }
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        CURRENT.set(self.0.take());
+    }
+}
+
+/// Makes a job a part of the current request.
+pub(crate) fn carry(job: impl FnOnce() + Send + 'static) -> impl FnOnce() + Send + 'static {
+    let context = Context::current();
+    move || {
+        let _request = context.enter();
+        job();
+    }
+}

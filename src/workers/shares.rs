@@ -1,0 +1,124 @@
+//! Shares threads and buffers among tenants.
+//!
+//! A tenant that is alone gets the whole *depth*, which keeps the drive busy. A thread that waits for the disk
+//! cannot be taken back, so there are as many places again for the tenants that come later. A tenant gets
+//! another place while it has fewer than are free. Busy tenants thus end with equal shares, and leave one free.
+
+use std::collections::{BTreeMap, VecDeque};
+
+/// The daemon's memory for each buffer of its depth.
+const MEMORY_FOR_A_BUFFER: u64 = 64 << 20;
+
+/// How much one tenant may have under way on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Depth {
+    pub(crate) threads: usize,
+    /// Transfers of up to 1 MiB that the daemon copies.
+    pub(crate) buffers: usize,
+}
+
+impl Depth {
+    pub(crate) fn of_host() -> Depth {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        Depth::new(processors, crate::os::memory::limit().map_or(u64::MAX, |limit| limit.bytes))
+    }
+
+    fn new(processors: usize, memory_bytes: u64) -> Depth {
+        let threads = (8 * processors).clamp(64, 256);
+        Depth { threads, buffers: (memory_bytes / MEMORY_FOR_A_BUFFER).clamp(16, threads as u64) as usize }
+    }
+}
+
+/// Returns whether a tenant that has `own` of the `taken` places gets another.
+pub(crate) fn may_take(depth: usize, own: usize, taken: usize) -> bool {
+    own + taken < 2 * depth
+}
+
+/// The places for one kind of job, and the jobs that wait for one.
+pub(super) struct Shares<Job> {
+    depth: usize,
+    taken: usize,
+    arrivals: u64,
+    tenants: BTreeMap<Option<u32>, Share<Job>>,
+}
+
+struct Share<Job> {
+    taken: usize,
+    /// The jobs without a place, with the numbers of their arrival.
+    held: VecDeque<(u64, Job)>,
+}
+
+impl<Job> Shares<Job> {
+    pub(super) fn new(depth: usize) -> Self {
+        Shares { depth, taken: 0, arrivals: 0, tenants: BTreeMap::new() }
+    }
+
+    pub(super) fn taken(&self) -> usize {
+        self.taken
+    }
+
+    /// Returns the job if it gets a place now, and otherwise holds it.
+    pub(super) fn enter(&mut self, tenant: Option<u32>, job: Job) -> Option<Job> {
+        let share = self.tenants.entry(tenant).or_insert_with(|| Share { taken: 0, held: VecDeque::new() });
+        if !may_take(self.depth, share.taken, self.taken) {
+            self.arrivals += 1;
+            share.held.push_back((self.arrivals, job));
+            return None;
+        }
+        share.taken += 1;
+        self.taken += 1;
+        Some(job)
+    }
+
+    /// Frees a tenant's place. Returns the job that gets it, which is the oldest of the tenant with the fewest.
+    pub(super) fn leave(&mut self, tenant: Option<u32>) -> Option<Job> {
+        let share = self.tenants.get_mut(&tenant)?;
+        share.taken -= 1;
+        self.taken -= 1;
+        if share.taken == 0 && share.held.is_empty() {
+            self.tenants.remove(&tenant);
+        }
+        let is_due =
+            |share: &&mut Share<Job>| !share.held.is_empty() && may_take(self.depth, share.taken, self.taken);
+        let next =
+            self.tenants.values_mut().filter(is_due).min_by_key(|share| (share.taken, share.held[0].0))?;
+        next.taken += 1;
+        self.taken += 1;
+        next.held.pop_front().map(|(_, job)| job)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_depth_follows_the_processors_and_the_memory() {
+        for (processors, mib, threads, buffers) in
+            [(2, 24_000, 64, 64), (16, 2048, 128, 32), (384, 1 << 20, 256, 256), (384, 256, 256, 16)]
+        {
+            assert_eq!(Depth::new(processors, mib << 20), Depth { threads, buffers });
+        }
+    }
+
+    #[test]
+    fn busy_tenants_come_to_equal_shares_and_leave_room_for_another() {
+        let mut shares = Shares::new(12);
+        let mut running = VecDeque::new();
+        let places =
+            |running: &VecDeque<u32>| [0, 1, 2].map(|n| running.iter().filter(|it| **it == n).count());
+        for tenant in 0..3 {
+            running.extend((0..100).filter_map(|_| shares.enter(Some(tenant), tenant)));
+        }
+        assert_eq!(places(&running), [12, 6, 3]);
+        for ended in 0..300 {
+            if ended == 100 {
+                assert_eq!(places(&running), [6, 6, 6]);
+            }
+            let tenant = running.pop_front().unwrap();
+            running.extend(shares.leave(Some(tenant)));
+            assert!(may_take(12, 0, shares.taken()));
+        }
+        assert!(running.is_empty() && shares.tenants.is_empty());
+    }
+}
