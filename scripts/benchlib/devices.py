@@ -41,9 +41,9 @@ def helper(name: str, binary: str) -> str:
     return os.path.join(target_directory(), "release", "examples", name)
 
 
-def drop_caches() -> None:
+def drop_caches(keeps_pages: bool = False) -> None:
     with open("/proc/sys/vm/drop_caches", "w", encoding="ascii") as caches:
-        caches.write("3")
+        caches.write("2" if keeps_pages else "3")
 
 
 def daemon_of(store):

@@ -9,7 +9,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from benchlib.devices import Devices, ResidentDevice, daemon_of, run
 from benchlib.engine_clients import compiled
@@ -38,9 +38,17 @@ class Place(NamedTuple):
     def mountpoint(self) -> str:
         return os.path.dirname(self.directory)
 
-    def has_passthrough(self) -> bool:
+    @property
+    def backing(self) -> str:
+        """The directory that holds the files on the disk."""
+        return os.path.join(os.path.dirname(self.mountpoint), "source") if self.server else self.mountpoint
+
+    def status(self) -> dict[str, Any]:
         with open(os.path.join(self.mountpoint, ".fencefs", "status"), encoding="utf-8") as status:
-            return bool(json.load(status)["passthrough"])
+            return json.load(status)
+
+    def has_passthrough(self) -> bool:
+        return bool(self.status()["passthrough"])
 
 
 @contextmanager

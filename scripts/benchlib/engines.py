@@ -127,12 +127,19 @@ class Column:
         return counts.count(traced(self.place.server, ["syscalls", "fuse/fuse_request_send"], self.work), self.keys, least=0.01)
 
 
-def checkpoint_journal(mountpoint: str) -> None:
-    """The journal pins changed metadata in memory until a checkpoint, which a freeze forces."""
+@contextmanager
+def frozen(mountpoint: str) -> Iterator[None]:
     try:
         run("fsfreeze", "--freeze", mountpoint)
+        yield
     finally:
         run("fsfreeze", "--unfreeze", mountpoint)
+
+
+def checkpoint_journal(mountpoint: str) -> None:
+    """The journal pins changed metadata in memory until a checkpoint, which a freeze forces."""
+    with frozen(mountpoint):
+        pass
 
 
 def measure(row: Row, on: str, args: argparse.Namespace, measured: dict[str, Any]) -> None:

@@ -62,10 +62,10 @@ def first_table(section: str) -> list[list[str]]:
     return [[text.strip() for text in line[1:-1].split("|")] for line in lines if line.strip("|-: ")]
 
 
-def requests_blocks(results: str) -> dict[str, str]:
-    """The manual gets the table of whole requests."""
-    section = section_of(results, "requests").strip()
-    return {"requests": section.partition("\n\n")[0]} if section else {}
+def first_table_blocks(results: str) -> dict[str, str]:
+    """The manual gets the table of whole requests, and that of a large host's targets."""
+    sections = {part: section_of(results, part).strip() for part in ("requests", "large-host")}
+    return {part: section.partition("\n\n")[0] for part, section in sections.items() if section}
 
 
 def headline_block(results: str) -> dict[str, str]:

@@ -17,6 +17,7 @@ HEADINGS = {
     "requests": "## Whole requests\n",
     "library": "## The library and the engines' backends\n",
     "neighbours": "## Neighbours\n",
+    "large-host": "## A large host\n",
     "counts": "## Requests, system calls and waits\n",
     "growth": "## Ten times as many\n",
     "removal": "## Removal of a tenant\n",

@@ -1,15 +1,18 @@
 """What of the bench needs neither root nor a mount, on figures that are made up and in temporary directories."""
 
 import itertools
+import math
 import os
 import random
 import tempfile
+import threading
 from typing import Any
 
-from benchlib import counts, engine_page, engine_rows, figures, large, losses, manual, neighbours, plot, trace
+from benchlib import counts, crowds, engine_page, engine_rows, figures, gauged_disk, large, large_host_page, losses, manual, neighbours, plot, trace
 from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
 from benchlib.engine_clients import Engine
+from benchlib.engine_mounts import Place
 from benchlib.page import markdown_table, page, parts_of
 
 
@@ -118,7 +121,7 @@ def test_manual() -> None:
     measured["rows"]["vLLM put 2 MiB, 8 threads"]["fencefs"] = [140, 140]
     sizes = "".join(f"| {row.label}, {row.unit} | 2.00 | 30.00 |\n" for row in large.ROWS)
     blocks = manual.engine_blocks(measured) | manual.large_block(f"## Millions of keys\n| Keys | 1,000,000 | 10,000,000 |\n{sizes}")
-    blocks |= manual.requests_blocks("## Whole requests\n\n| first table |\n\n| second table |\n\n## Memory\n")
+    blocks |= manual.first_table_blocks("## Whole requests\n\n| first table |\n\n| second table |\n\n## Memory\n")
     expect(blocks["requests"] == "| first table |", "the manual has the table of whole requests")
     blocks |= manual.headline_block(read("benches/results/bench.md"))
     expect(blocks["headline"].strip() in read("README.md"), "the README's table follows from the results")
@@ -135,6 +138,54 @@ def test_neighbours() -> None:
     expect(fast == (0.5, 0.5, 2, 200, 200) and not neighbours.missed_targets(fast, None), "one slow call of 200 is only the longest")
     expect(len(neighbours.missed_targets(slow, fast)) == 2, "the 99th percentile and the longest call have targets")
     expect(not neighbours.missed_targets(slow, slow), "which follow the plain directories where those are slow")
+
+
+def test_large_host_page() -> None:
+    def result(cell: large_host_page.Cell, own: float, plain: float) -> str:
+        tables = large_host_page.tables({cell: (own,), cell._replace(column=engine_rows.PLAIN): (plain,)})
+        block = manual.first_table_blocks(page({"large-host": f"{tables}\n"}, ""))["large-host"]
+        return block.split("|")[-2].strip()
+
+    victims = next(iter(large_host_page.DEPTH_TARGETS))
+    expect([result(victims, own, 60) for own in (23, 24)] == ["NOT MET", "met"], "a depth is a lower limit")
+    neighbour = next(iter(large_host_page.TIME_TARGETS))
+    expect([result(neighbour, own, 2) for own in (3, 3.2)] == ["met (1.50)", "NOT MET (1.60)"], "a time is compared with ext4's")
+    expect(result(neighbour, math.inf, 3) == "NOT MET", "a get that did not end misses its target")
+    expect(result(neighbour, 1, math.inf) == "not compared", "no target is met because ext4's get did not end")
+    table = large_host_page.tables({victims._replace(threads=1): (12, 3), victims._replace(column="mergerfs"): ()})
+    expect(table.endswith("| fencefs | 12 (3.0) |  |\n| mergerfs |  | refused |"), "a refusal differs from a cell that was not chosen")
+
+
+def test_gauges() -> None:
+    gauge = gauged_disk.Gauge(latency=10)
+    queue = gauged_disk.Queue(gauge)
+    for second in (1, 2):
+        queue.add(gauged_disk.Waiting(second, second, 100 * second, b""))
+    expect(not queue.take_due(10) and (gauge.waiting, gauge.waiting_bytes) == (2, 300), "requests wait together")
+    expect(queue.take_due(11) and not queue.take_due(11), "each request waits for the latency")
+    gauge.latency = 0
+    expect(queue.take_due(11) and (gauge.waiting, gauge.waiting_bytes, gauge.total) == (0, 0, 2), "a lowered latency applies at once")
+
+
+def test_crowd() -> None:
+    gauge = gauged_disk.Gauge()
+    together = threading.Barrier(3 + 1, timeout=60)
+    with tempfile.TemporaryDirectory() as scratch:
+        tenant = crowds.Tenant(Place(os.path.join(scratch, "default")), "default", 4, uses_library=False)
+
+        def put_and_miss(client: crowds.Client) -> None:
+            tenant.put(client)
+            together.wait()
+            client.call("get", tenant.new_keys(1))
+
+        try:
+            with tenant.clients(3, direct=False) as clients, crowds.crowd(clients, put_and_miss, gauge, 5):
+                together.wait()
+                expect(gauge.latency == 5 and len(os.listdir(tenant.directory)) == 3, "each writer has its own directory on a slow disk")
+        except FileNotFoundError:
+            expect(gauge.latency == 0, "the disk is fast again after a crowd")
+        else:
+            expect(False, "a failed client fails its crowd")
 
 
 def test_counts():
@@ -171,6 +222,9 @@ def run_all():
     test_library()
     test_manual()
     test_neighbours()
+    test_large_host_page()
+    test_gauges()
+    test_crowd()
     test_counts()
     test_clients()
     print("bench: self-test passed")
