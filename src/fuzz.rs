@@ -87,7 +87,7 @@ fn superblock(bytes: &[u8]) {
 /// Lines written to a control file.
 fn control(bytes: &[u8]) {
     for line in command::split_lines(bytes).unwrap_or_default() {
-        if let Err(e) = command::parse_line(line) {
+        if let Err(e) = command::parse_line(line, None) {
             // Whatever was written, the reply is a line for a terminal.
             let reply = reply::failure(&e);
             let sentence = reply.trim_end_matches('\n');

@@ -284,6 +284,17 @@ fn unknown_tenants_generations_and_words_are_refused() {
     });
 }
 
+#[test]
+fn a_tenants_control_file_needs_no_name_of_the_tenant() {
+    each(|m| {
+        two_tenants(m);
+        m.shell("echo 'remove-all scope=global' > $R/a/.fencefs/control").failed();
+        m.shell("echo epoch > $R/a/.fencefs/control && echo 'remove-all wait=60s' > $R/a/.fencefs/control")
+            .ok();
+        assert_eq!(m.shell("find $R/a -type f && diff -r --no-dereference $W/copy-b $R/b").ok().trim(), "");
+    });
+}
+
 /// A tenant's control file tells whoever reaches only that one nothing of others: not their names, nor what was asked elsewhere.
 #[test]
 fn a_tenants_control_file_speaks_of_that_tenant_alone() {

@@ -113,7 +113,7 @@ impl Batch {
                 "too many commands in one write: the replies are too long; this command and those after it were not carried out",
             ));
         }
-        let command = parse_line(line)?;
+        let command = parse_line(line, asker.tenant.as_ref())?;
         self.restrictions.admit(&command)?;
         let (fields, wait) = execute_line(removals, facts, asker, &command)?;
         self.replies.text.extend_from_slice(reply::ok(&fields).as_bytes());

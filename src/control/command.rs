@@ -255,7 +255,7 @@ pub(crate) fn newlines(text: &[u8]) -> usize {
 
 /// The command of one line.
 pub fn parse(line: &str) -> Result<Command> {
-    match parse_line(line)? {
+    match parse_line(line, None)? {
         Line::Command(command) => Ok(command),
         Line::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
         Line::QuotaShare(_) => Err(invalid("only the control file of a mount takes a quota in percent")),
@@ -263,16 +263,16 @@ pub fn parse(line: &str) -> Result<Command> {
     }
 }
 
-/// [`parse`] of any line that the control file takes.
-pub(crate) fn parse_line(line: &str) -> Result<Line> {
+/// [`parse`] of any line that the control file takes. `own` is the tenant whose control file it is.
+pub(crate) fn parse_line(line: &str, own: Option<&Tenant>) -> Result<Line> {
     check_line(line)?;
-    parse_words(line).map_err(|e| match unusual_space(line) {
+    parse_words(line, own).map_err(|e| match unusual_space(line) {
         Some(space) => e.context(format!("the line has {space}, which does not separate words")),
         None => e,
     })
 }
 
-fn parse_words(line: &str) -> Result<Line> {
+fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
     let mut parts = words_of(line);
     let Some(name) = parts.next() else { return Err(invalid("an empty line is not a command")) };
     let words = Words::new(name, parts)?;
@@ -306,8 +306,12 @@ fn parse_words(line: &str) -> Result<Line> {
         "prefetch" => {
             prefetch(words.only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
         }
-        "epoch" => Ok(Command::Epoch { tenant: tenant(words.only(&["tenant"])?.need("tenant")?)? }),
-        "remove-all" => return remove_all(&words.only(&["scope", "tenant", "mode", "id", "wait"])?),
+        "epoch" => {
+            Ok(Command::Epoch { tenant: tenant(words.only(&["tenant"])?.about(own).need("tenant")?)? })
+        }
+        "remove-all" => {
+            return remove_all(&words.only(&["scope", "tenant", "mode", "id", "wait"])?.about(own));
+        }
         "query" => query(&words.only(&["generation", "id"])?),
         "retry" => {
             let words = words.only(&["generation"])?;
@@ -502,6 +506,14 @@ impl<'a> Words<'a> {
         };
         let known = if names.is_empty() { "it takes none".to_owned() } else { names.join(", ") };
         Err(invalid(format!("{}: unknown word {} ({known})", self.command, shown(name))))
+    }
+
+    /// Adds a control file's own tenant, unless the words name a tenant or the global scope.
+    fn about(mut self, own: Option<&'a Tenant>) -> Self {
+        if self.get("tenant").is_none() && self.get("scope") != Some("global") {
+            self.words.extend(own.map(|tenant| ("tenant", tenant.as_str())));
+        }
+        self
     }
 
     fn get(&self, name: &str) -> Option<&'a str> {
