@@ -93,7 +93,7 @@ const OPS: [(usize, Draw); 34] = [
 
 /// The operations, with their weights, for a run that drives the store to one of its limits. Most puts use new keys, so
 /// the store fills up.
-const PRESSING_OPS: [(usize, Draw); 15] = [
+const PRESSING_OPS: [(usize, Draw); 16] = [
     (50, |g, _| Op::Put { path: g.new_key(), data: g.large_data(), pinned: g.one_in(40) }),
     (8, |g, _| Op::Put { path: g.new_key(), data: Data { tag: 0, length: 0 }, pinned: false }),
     (12, |g, _| {
@@ -107,6 +107,7 @@ const PRESSING_OPS: [(usize, Draw); 15] = [
     (24, |g, _| Op::MakeDir(Path::top("default").join(&format!("{:d>150}", g.steps_left)))),
     (14, |_, _| Op::Background),
     (3, Generator::pressing_limits),
+    (4, Generator::oversized_put),
     (2, |_, _| Op::Squeeze),
     (1, |g, _| Op::Restart { is_clean: g.one_in(2), runs_fsck: false }),
     (16, |g, w| Op::Retain(g.value(w), g.pick(&[1, 5]))),
@@ -237,6 +238,16 @@ impl Generator {
 
     fn large_data(&mut self) -> Data {
         Data { length: self.pick(&[9000, 20_000, LONGEST_VALUE as usize]), ..self.data() }
+    }
+
+    /// Draws a put that tenant `b` must refuse, if it has a quota.
+    fn oversized_put(&mut self, world: &World<'_>) -> Op {
+        let length = world.model.limits_of("b").quota_bytes.map_or(0, |quota| 2 * quota as usize);
+        Op::Put {
+            path: Path::top("b").join("oversized"),
+            data: Data { length, ..self.data() },
+            pinned: false,
+        }
     }
 
     /// Draws a change of limits: either a reserve for tenant `a`, of up to the whole store, or a small quota for tenant
