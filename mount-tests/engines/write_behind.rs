@@ -49,6 +49,14 @@ fn every_use_of_a_value_follows_its_answered_write() {
 }
 
 #[test]
+fn another_process_waits_for_no_write_that_it_cannot_see() {
+    let Some(m) = copying() else { return };
+    let mut writer = loader(&m);
+    let _held = write_behind(&m, &mut writer, "M + '/k', os.O_CREAT");
+    m.shell("! [ -e $M/k ] && ls $M").ok();
+}
+
+#[test]
 fn a_write_that_fails_after_its_answer_fails_the_next_call_and_publishes_nothing() {
     let builder = Builder::new().barriers().arg("--passthrough=off").env("FAILPOINTS", "write.data=return");
     let Some(m) = can_mount().then(|| builder.mount()) else { return };

@@ -449,7 +449,7 @@ impl Filesystem for Dispatcher {
         match fs.inode(ino) {
             Inode::Node(_) => {
                 fs.workers.count_request();
-                fs.once_written(fh, move |fs| fs.serve_read(from, size, lock_owner.map(|_| flags.0), reply));
+                fs.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),

@@ -20,9 +20,9 @@ pub(crate) type Job = Box<dyn FnOnce() + Send>;
 /// The kinds of job. Each has its own places in a pool, so none queues behind another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// A look-up, a listing, an open for reading or a short read.
+    /// A look-up, a listing, an open for reading or a short buffered read.
     Lookup,
-    /// A long read, which takes a buffer.
+    /// A long or direct read, which takes a buffer.
     Load,
     /// A change of a name. The kernel locks its directory meanwhile, so the look-ups there wait for it.
     Name,
@@ -41,7 +41,6 @@ pub(crate) struct Pool {
 
 struct Shared {
     state: Mutex<State>,
-    given: Condvar,
     done: Condvar,
 }
 
@@ -55,6 +54,8 @@ struct State {
     /// Those that wait or run, with what they have given away.
     unfinished: BTreeMap<u64, usize>,
     threads: usize,
+    /// The idle threads. The last one gets the next job, so that the others can end.
+    idle: Vec<Arc<Condvar>>,
     ended: bool,
 }
 
@@ -84,7 +85,7 @@ impl Pool {
     pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
         let state =
             State { shares: [most; Work::Change as usize + 1].map(Shares::new).into(), ..State::default() };
-        let shared = Shared { state: Mutex::new(state), given: Condvar::new(), done: Condvar::new() };
+        let shared = Shared { state: Mutex::new(state), done: Condvar::new() };
         Pool { name: name.to_owned(), has_resident: false, linger: LINGER, shared: Arc::new(shared) }
     }
 
@@ -121,8 +122,11 @@ impl Pool {
         let is_short = state.threads < places;
         state.threads += usize::from(is_short);
         let threads = state.threads;
+        let idle = state.idle.pop();
         drop(state);
-        self.shared.given.notify_one();
+        if let Some(idle) = idle {
+            idle.notify_one();
+        }
         if is_short && let Err(e) = self.spawn(threads, self.linger) {
             log::warn!("cannot start another worker thread, so requests are queued: {e}");
             if self.has_resident {
@@ -156,14 +160,18 @@ impl Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.shared.state.lock().ended = true;
-        self.shared.given.notify_all();
+        let mut state = self.shared.state.lock();
+        state.ended = true;
+        for idle in &state.idle {
+            idle.notify_one();
+        }
     }
 }
 
 impl Shared {
     /// Runs jobs until none has come for `linger`.
     fn work(&self, linger: Duration) {
+        let given = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
             if let Some(Given { number, work, tenant, job }) = state.waiting.pop_front() {
@@ -183,7 +191,9 @@ impl Shared {
             } else if state.ended {
                 return;
             } else {
-                let timed_out = self.given.wait_for(&mut state, linger).timed_out();
+                state.idle.push(Arc::clone(&given));
+                let timed_out = given.wait_for(&mut state, linger).timed_out();
+                state.idle.retain(|idle| !Arc::ptr_eq(idle, &given));
                 if timed_out && state.waiting.is_empty() {
                     state.threads -= 1;
                     return;
@@ -229,6 +239,23 @@ mod tests {
         let led = (0..2 * MOST).filter(|_| told.recv_timeout(LONG).unwrap()).count();
         assert_eq!(led, 2, "each half had met");
         assert_eq!(pool.shared.state.lock().threads, MOST, "and no more are started than that");
+    }
+
+    #[test]
+    fn single_jobs_keep_only_one_thread_from_ending() {
+        let pool = Pool::start("test", MOST).unwrap();
+        let meeting = Arc::new(Barrier::new(4));
+        for _ in 0..4 {
+            let meeting = Arc::clone(&meeting);
+            pool.run(move || _ = meeting.wait());
+        }
+        let next_thread = || {
+            pool.settle(LONG);
+            let (tell, told) = mpsc::channel();
+            pool.run(move || tell.send(std::thread::current().id()).unwrap());
+            told.recv_timeout(LONG).unwrap()
+        };
+        assert_eq!(next_thread(), next_thread());
     }
 
     #[test]

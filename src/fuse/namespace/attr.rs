@@ -83,7 +83,7 @@ impl Fs {
 
     /// The attributes of a written file, as those of the inode `id`.
     pub(super) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
-        writing.await_write();
+        writing.catch_up()?;
         let attr = self.value_attr(id, os::stat(&*writing.file)?, self.store.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
     }

@@ -80,7 +80,7 @@ impl Fs {
     }
 
     fn content(&self, handle: &Handle) -> Result<Content> {
-        handle.await_write();
+        handle.catch_up()?;
         let span = handle.open.span.filter(|_| handle.only_reads());
         let moved = if span.is_some() { self.moved(&handle.open)? } else { None };
         let file = Arc::clone(moved.unwrap_or(&handle.file));
@@ -89,7 +89,7 @@ impl Fs {
 
     /// Attributes of what an open inode holds.
     pub(in crate::fuse) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
-        open.writing.as_ref().inspect(|writing| writing.await_write());
+        open.writing.as_ref().map_or(Ok(()), |writing| writing.catch_up())?;
         let Some(span) = open.span else { return os::stat(&*open.file) };
         match self.moved(open)? {
             Some(moved) => os::stat(&**moved),
@@ -157,7 +157,7 @@ impl Fs {
     ) -> Result<u32> {
         let WriteRequest { who, fh, offset, .. } = request;
         let handle = self.handle(fh)?;
-        handle.await_write();
+        handle.catch_up()?;
         handle.admitted()?;
         let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
@@ -234,7 +234,7 @@ impl Fs {
     /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
     pub(in crate::fuse) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
         let handle = self.kept_handle(fh)?;
-        handle.await_write();
+        handle.catch_up()?;
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
         match handle.writing.as_ref().filter(|_| !is_edited) {
@@ -267,7 +267,7 @@ impl Fs {
     /// COPY_FILE_RANGE between two open files of the mount.
     pub(in crate::fuse) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
         let (source, target) = (self.handle(from.fh)?, self.handle(to.fh)?);
-        target.await_write();
+        target.catch_up()?;
         target.admitted()?;
         let content = self.content(&source)?;
         source.check_whole()?;

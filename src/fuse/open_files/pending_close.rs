@@ -24,13 +24,9 @@ impl Fs {
         self.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).chain(behind).collect()
     }
 
-    /// The writes under a name, or in all of `dir`, whose last close may be on its way, or that are behind their answers.
+    /// The writes under a name, or in all of `dir`, whose last close may be on its way.
     pub(crate) fn closing_at(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<PendingWrite>> {
-        self.writes
-            .at(dir, name)
-            .into_iter()
-            .filter(|writing| writing.may_be_closing() || writing.is_behind())
-            .collect()
+        self.writes.at(dir, name).into_iter().filter(|writing| writing.may_be_closing()).collect()
     }
 
     /// The other writes of a staged value's key whose last close may be on its way. The last close wins, so theirs must end first.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use crate::at_once::may_wait;
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::writes::rules::{self, OpenFacts, OpenRule, Relation, Visibility};
@@ -156,12 +157,21 @@ impl PendingWrite {
 
     /// Whether a write is answered and not ended.
     pub(super) fn is_behind(&self) -> bool {
-        self.behind.is_locked_exclusive()
+        self.behind.try_read().is_none()
     }
 
     /// Waits until the file has all writes that were answered, or the value has failed.
-    pub(crate) fn await_write(&self) {
+    pub(super) fn await_write(&self) {
         drop(self.behind.read());
+    }
+
+    /// [`PendingWrite::await_write`] for a request that can be repeated beside the event loop.
+    pub(crate) fn catch_up(&self) -> Result<()> {
+        if self.is_behind() {
+            may_wait()?;
+            self.await_write();
+        }
+        Ok(())
     }
 
     /// The attributes of its file; zeros where they cannot be read.

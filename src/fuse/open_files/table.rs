@@ -154,8 +154,8 @@ impl Handle {
     }
 
     /// Waits until its file has all writes that were answered.
-    pub(super) fn await_write(&self) {
-        self.write().inspect(|writing| writing.await_write());
+    pub(super) fn catch_up(&self) -> Result<()> {
+        self.write().map_or(Ok(()), |writing| writing.catch_up())
     }
 
     /// Fails if its file is a staged value that may have lost data, or a discarded value that is being emptied.

@@ -55,13 +55,13 @@ impl Fs {
         }
         let parts = self.claim_parts(&handle, stream, &range, pattern == Pattern::Load);
         let Some(parts) = parts else {
-            return self.read_on_pool(handle, size, move |fs, handle| {
+            return self.read_on_pool(handle, Work::Load, move |fs, handle| {
                 reply.answer(fs.read_from_disk(handle, &range).and_then(|data| fs.deliver(handle, data)));
             });
         };
         let is_ready = parts.is_ready() && size <= INLINE_PART_BYTES;
         let answer = move |fs: &Fs, handle: &Handle| reply.answer(fs.read_parts(handle, &parts));
-        if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, size, answer) }
+        if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, Work::Load, answer) }
     }
 
     fn serve_buffered(
@@ -73,20 +73,20 @@ impl Fs {
         reply: ReplyData,
     ) {
         let read = move |fs: &Fs, handle: &Handle| fs.read(handle, offset, size, fills_cache);
+        let work = if size > INLINE_READ_BYTES { Work::Load } else { Work::Lookup };
         match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
             Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
-            _ => self.read_on_pool(handle, size, move |fs, handle| reply.answer(read(fs, handle))),
+            _ => self.read_on_pool(handle, work, move |fs, handle| reply.answer(read(fs, handle))),
         }
     }
 
     fn read_on_pool(
         self: &Arc<Self>,
         handle: Arc<Handle>,
-        size: u32,
+        work: Work,
         read: impl FnOnce(&Fs, &Handle) + Send + 'static,
     ) {
         let fs = Arc::clone(self);
-        let work = if size > INLINE_READ_BYTES { Work::Load } else { Work::Lookup };
         self.workers.run_as(work, move || read(&fs, &handle));
     }
 

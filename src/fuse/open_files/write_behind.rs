@@ -4,8 +4,8 @@
 //!
 //! # Reads and writes (docs/reference/files.md)
 //!
-//! Without passthrough, an O_DIRECT write of 1 MiB or more to a new value can return before the disk has its last
-//! MiB. If the disk then fails, the value is never published, and its next write, fsync, close or link reports
+//! Without passthrough, an O_DIRECT write of about 1 MiB or more to a new value can return before the disk has its
+//! last MiB. If the disk then fails, the value is never published, and its next write, fsync, close or link reports
 //! the error.
 
 use std::sync::Arc;

@@ -18,7 +18,7 @@
 
 use super::Capacity;
 use super::limit::{Level, Limit};
-use super::victims::Evictor;
+use super::victims::{End, Evictor};
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Result};
@@ -114,7 +114,9 @@ impl Capacity<'_> {
         let used = limit.used(&self.index.lock());
         let part = (used / FREED_SHARE).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
-        let has_evicted = self.evict_to(Level { limit, size: target, target }, by).keys > 0;
+        let evicted = self.evict_to(Level { limit, size: target, target }, by);
+        // The victims of other evictors may have been enough.
+        let has_evicted = evicted.keys > 0 || evicted.end == End::Enough && used > target;
         if has_evicted {
             self.disk.await_freed_blocks();
         }
