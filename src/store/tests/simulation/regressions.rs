@@ -463,3 +463,17 @@ fn a_put_evicts_nothing_for_the_block_of_a_directory_above_one_without_a_block()
     ];
     passes("ext4", WITHOUT_SYNCS, ops);
 }
+
+#[test]
+fn an_exchanged_directory_that_had_no_record_survives_a_crash() {
+    let made = Path::top("b").join("made");
+    let exchange = Op::Rename { from: made.clone(), to: Path::top("b").join("m"), how: RenameHow::Exchange };
+    for call in (20..60).step_by(4) {
+        let crashing = Step { op: exchange.clone(), fault: Some(Fault::Crash { call }) };
+        passes(
+            "ext4",
+            WITH_BUCKETS,
+            [Op::MakeDir(made.clone()).into(), Op::Evict { to_percent: 0 }.into(), crashing],
+        );
+    }
+}
