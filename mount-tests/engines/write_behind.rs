@@ -53,7 +53,7 @@ fn another_process_waits_for_no_write_that_it_cannot_see() {
     let Some(m) = copying() else { return };
     let mut writer = loader(&m);
     let _held = write_behind(&m, &mut writer, "M + '/k', os.O_CREAT");
-    m.shell("! [ -e $M/k ] && ls $M").ok();
+    m.shell("[ ! -e $M/k ]; ls $M").ok();
 }
 
 #[test]

@@ -289,9 +289,9 @@ fn a_tenants_control_file_needs_no_name_of_the_tenant() {
     each(|m| {
         two_tenants(m);
         m.shell("echo 'remove-all scope=global' > $R/a/.fencefs/control").failed();
-        m.shell("echo epoch > $R/a/.fencefs/control && echo 'remove-all wait=60s' > $R/a/.fencefs/control")
+        m.shell("echo epoch > $R/a/.fencefs/control; echo 'remove-all wait=60s' > $R/a/.fencefs/control")
             .ok();
-        assert_eq!(m.shell("find $R/a -type f && diff -r --no-dereference $W/copy-b $R/b").ok().trim(), "");
+        assert_eq!(m.shell("find $R/a -type f; diff -r --no-dereference $W/copy-b $R/b").ok().trim(), "");
     });
 }
 

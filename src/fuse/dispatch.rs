@@ -487,6 +487,10 @@ impl Filesystem for Dispatcher {
                     None => (Source::Cached, flags.0),
                 };
                 fs.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
+                // A writer that skips the page cache sends no GETXATTR. Another event loop takes its next request.
+                if offset == 0 && !fs.is_passthrough() {
+                    fs.prepare_next_temporary();
+                }
             }
             Inode::Virtual(v) => fs.write_virtual(fs.caller(req), v, fh, data, reply),
         }
@@ -601,8 +605,8 @@ impl Filesystem for Dispatcher {
         }
         fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
         // The kernel asks for this before a first write, so the client is now busy copying its value.
-        if name == CAPABILITY && fs.defers_temp_files() && fs.workers.is_quick() {
-            fs.store.prepare_next_temporary();
+        if name == CAPABILITY {
+            fs.prepare_next_temporary();
         }
     }
 

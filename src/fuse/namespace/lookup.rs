@@ -82,7 +82,7 @@ impl Fs {
         let creating = self.writes.creating(dir, name);
         let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
         match visible.map(|writing| self.staged_entry(writing)) {
-            Some(Err(e)) if !e.is_of_disk() => {}
+            Some(Err(e)) if !e.is_of_disk() && e.kind() != Kind::WouldWait => {}
             Some(found) => return found,
             None => {}
         }
@@ -135,9 +135,11 @@ impl Fs {
         let written = self.writes.at(dir, name);
         let own =
             Writes::joinable(who, flags, &written).filter(|own| own.state(|write| !write.shares_inode()));
-        let seen = own
-            .and_then(|own| self.staged_entry(own).ok())
-            .map_or_else(|| self.resolve(who, dir, name), Ok)?;
+        let seen = match own.map(|own| self.staged_entry(own)) {
+            Some(Ok(seen)) => seen,
+            Some(Err(e)) if e.kind() == Kind::WouldWait => return Err(e),
+            _ => self.resolve(who, dir, name)?,
+        };
         let kind = match seen.attr.kind {
             FileType::RegularFile => RecordKind::File,
             FileType::Symlink => RecordKind::Symlink,

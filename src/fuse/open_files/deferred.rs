@@ -168,6 +168,13 @@ impl Fs {
         }
     }
 
+    /// Makes the file of the next put ahead, unless that could keep the event loop waiting.
+    pub(in crate::fuse) fn prepare_next_temporary(&self) {
+        if self.defers_temp_files() && self.workers.is_quick() {
+            self.store.prepare_next_temporary();
+        }
+    }
+
     /// Whether the mount has `--defer-temp-files`.
     pub(in crate::fuse) fn defers_temp_files(&self) -> bool {
         self.deferred.is_enabled.load(Ordering::Relaxed)
