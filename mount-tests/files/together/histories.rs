@@ -66,10 +66,16 @@ def replay(before, steps, after):
     def exit_of(me):
         if me not in exits: exits[me] = os.pidfd_open(int(ask(me, ['Pid'])))
         return exits[me]
+    may_be_releasing = False
     try:
         for step in steps.split('; '):
             (me, *words), wanted = re.findall(r'[-\w]+', step.split('=')[0]), step.split('=')[1]
             got = ''
+            # In these histories a RELEASE ends before the next call. The mount makes only calls that name a key wait for it.
+            if may_be_releasing and words[0] in ('Write', 'Mark', 'Read'):
+                at_rest()
+                may_be_releasing = False
+            may_be_releasing |= words[0] in ('Close', 'Kill')
             if words[0] == 'Kill':
                 signal.pidfd_send_signal(exit_of(int(words[1])), int(words[2])); select.select([exits[int(words[1])]], [], [])
             elif words[0] == 'Evict':
