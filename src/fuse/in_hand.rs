@@ -4,11 +4,11 @@
 //! (`workers/standby.rs`). So [`Dispatcher`] keeps the filesystem private, and lends it with the guard that does this counting.
 
 use std::ops::Deref;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fuser::{INodeNo, KernelConfig};
 
-use super::Fs;
+use super::{Fs, Inode};
 use crate::control::request_times::Operation;
 use crate::workers::request::{Context, Entered, Request};
 
@@ -26,19 +26,23 @@ pub(super) struct InHand<'a> {
 struct Timed<Stopwatch> {
     fs: Weak<Fs>,
     ino: INodeNo,
+    tenant: OnceLock<Option<u32>>,
     _stopwatch: Stopwatch,
 }
 
 impl<Stopwatch: Send + Sync> Request for Timed<Stopwatch> {
     fn tenant(&self) -> Option<u32> {
-        self.fs.upgrade()?.tenant_number(self.ino)
+        *self.tenant.get_or_init(|| self.fs.upgrade()?.tenant_number(self.ino))
     }
 }
 
 impl Fs {
     /// The number of the tenant whose keys an inode belongs to.
     fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
-        let node = self.inodes.node(ino).ok()?;
+        let node = match self.inode(ino) {
+            Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
+            _ => self.inodes.node(ino).ok()?,
+        };
         self.store.home_of(node).ok().map(|home| home.number)
     }
 }
@@ -53,8 +57,8 @@ impl Dispatcher {
     pub(super) fn begin(&self, operation: Operation, ino: INodeNo) -> InHand<'_> {
         let mut request = self.begin_untimed();
         let _stopwatch = self.0.removals.request_times.start(operation);
-        request.context =
-            Some(Context::begin(Timed { fs: Arc::downgrade(&self.0), ino, _stopwatch }).enter());
+        let timed = Timed { fs: Arc::downgrade(&self.0), ino, tenant: OnceLock::new(), _stopwatch };
+        request.context = Some(Context::begin(timed).enter());
         request.operation = operation;
         request
     }
@@ -96,5 +100,21 @@ impl Drop for InHand<'_> {
             self.operation,
             Lookup | Getattr | Getxattr | Mkdir | Open | Create | Flush | Release | Rename | Unlink
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::fuse::virtual_files::VirtualIno;
+    use crate::key::Tenant;
+
+    #[test]
+    fn a_request_by_key_uses_its_tenants_share() {
+        let (_dir, fs) = quiet();
+        let top = fs.store.tenant_node(&Tenant::default_tenant()).unwrap();
+        let first = VirtualIno::directory(top.slot()).number();
+        let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key()).unwrap();
+        assert_eq!(fs.tenant_number(fs.virtual_ino(by_key)), Some(fs.store.home_of(top).unwrap().number));
     }
 }

@@ -167,7 +167,7 @@ impl Fs {
     }
 
     /// The directory of the tenant's pathless keys.
-    pub(super) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
+    pub(in crate::fuse) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
         self.store.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
     }
 }

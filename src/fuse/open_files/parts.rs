@@ -198,7 +198,7 @@ mod tests {
         let taken_by = |tenant| -> usize {
             (0..100).map(|handle| count(parts.claim(reader(tenant, handle), &FIRST, DEPTH, now))).sum()
         };
-        assert_eq!([1, 2, 3, 4, 5].map(taken_by), [8, 4, 2, 1, 1]);
+        assert_eq!([1, 2, 3, 4, 5, 6].map(taken_by), [8, 4, 2, 1, 1, 0]);
     }
 
     #[test]
