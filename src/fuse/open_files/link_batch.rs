@@ -115,6 +115,7 @@ impl Fs {
 
     fn prepare_link(&self, call: &Linking, link: &Link) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
+        writing.await_write();
         // A link that has begun needs no help.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
         self.store.prepare_to_link(&mut staged, call.dir, &link.name)
