@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 /// A check must run at least once for this many excuses.
 const EXCUSES_FOR_A_RUN: u64 = 9;
+/// So many excuses in a row can be chance, since one history repeats its case.
+const EXCUSES_BY_CHANCE: u64 = 50;
 
 #[derive(Default)]
 struct Count {
@@ -31,7 +33,8 @@ pub(super) fn is_excused(check: &'static str, excuses: &[(bool, &'static str)]) 
 
 /// The checks that were nearly always excused.
 pub(super) fn rarely_run() -> Vec<&'static str> {
-    let is_rare = |count: &Count| count.skipped.values().sum::<u64>() > count.ran * EXCUSES_FOR_A_RUN;
+    let allowed = |count: &Count| EXCUSES_BY_CHANCE.max(count.ran * EXCUSES_FOR_A_RUN);
+    let is_rare = |count: &Count| count.skipped.values().sum::<u64>() > allowed(count);
     COUNTS
         .with_borrow(|counts| counts.iter().filter(|(_, it)| is_rare(it)).map(|(check, _)| *check).collect())
 }
