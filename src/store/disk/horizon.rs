@@ -148,8 +148,12 @@ impl Horizon {
     /// Returns whether a file was created before the stored horizon, so that a start after a power loss would trust
     /// it.
     pub(in crate::store) fn covers(&self, file: &File) -> bool {
-        let noted = self.times.lock().noted;
-        noted.is_some_and(|at| os::born(file).is_ok_and(|born| born < at))
+        os::born(file).is_ok_and(|born| self.covers_time(born))
+    }
+
+    /// Returns whether a time is before the stored horizon.
+    pub(in crate::store) fn covers_time(&self, time: Timespec) -> bool {
+        self.times.lock().noted.is_some_and(|at| time < at)
     }
 
     /// The number of syncs that have begun.

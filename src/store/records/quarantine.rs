@@ -7,11 +7,18 @@ use super::record_file::{MISPLACED, RecordPath};
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::Digest;
-use crate::os::{self, RenameHow, XattrMode};
+use crate::os::{self, Dir, RenameHow, XattrMode};
 use crate::store::index::home::TenantEpoch;
 
 /// The attribute that is set on a quarantined record to name the tenant that it belonged to.
 pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";
+
+/// What becomes of a record for which the quarantine has no room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum WithoutRoom {
+    Delete,
+    Leave,
+}
 
 impl Records<'_> {
     /// Quarantines the record of a key, and marks it with its tenant, since its own metadata may be damaged.
@@ -39,22 +46,27 @@ impl Records<'_> {
         digest: Digest,
         why: &str,
     ) -> Result<()> {
+        self.quarantine_or(tenant_epoch, digest, why, WithoutRoom::Delete).map(drop)
+    }
+
+    /// Moves an invalid record to the quarantine. Returns false if it stays in its shard for lack of room.
+    pub(in crate::store) fn quarantine_or(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        digest: Digest,
+        why: &str,
+        without_room: WithoutRoom,
+    ) -> Result<bool> {
         let path = tenant_epoch.shards.canonical_path(&tenant_epoch.tenant, tenant_epoch.epoch, digest);
-        let Some(shard) = self.disk.shard(tenant_epoch, digest)? else { return Ok(()) };
-        let Some(attr) = shard.stat(digest.to_string())? else { return Ok(()) };
+        let Some(shard) = self.disk.shard(tenant_epoch, digest)? else { return Ok(true) };
+        let Some(attr) = shard.stat(digest.to_string())? else { return Ok(true) };
         if !attr.is_file() {
             log::warn!("{path} is not a regular file; it is left where it is and not served");
-            return Ok(());
+            return Ok(true);
         }
         self.disk.restore()?;
-        let kept = self.disk.quarantine().entries()?.len();
-        if kept >= crate::config::limits::QUARANTINED_RECORDS {
-            shard.unlink(digest.to_string())?;
-            log::warn!("{path}: {why}; removed, since .quarantine already holds {kept} records");
-        } else {
-            let n = self.disk.next_serial();
-            let name = format!("{}.{digest}.{n}", tenant_epoch.tenant);
-            shard.rename(digest.to_string(), self.disk.quarantine(), &name, RenameHow::Replace)?;
+        let name = format!("{}.{digest}.{}", tenant_epoch.tenant, self.disk.next_serial());
+        if self.move_to_quarantine(&shard, digest, &name)? {
             if why == MISPLACED {
                 // The file was stored under the wrong name. The key that it really belongs to could still open it
                 // by file handle, so forget that handle.
@@ -62,11 +74,29 @@ impl Records<'_> {
                 aside.iter().for_each(|file| self.forget_handle(file));
             }
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);
+        } else if without_room == WithoutRoom::Delete {
+            shard.unlink(digest.to_string())?;
+            log::warn!("{path}: {why}; removed, since data/{} has no room", layout::QUARANTINE);
+        } else {
+            return Ok(false);
         }
         tenant_epoch.known.take(digest, attr.ino);
         for counters in [self.counters, &*tenant_epoch.counters] {
             counters.quarantined.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(())
+        Ok(true)
+    }
+
+    /// Returns false if the quarantine has reached its limit, or cannot grow on a full disk.
+    fn move_to_quarantine(&self, shard: &Dir, digest: Digest, name: &str) -> Result<bool> {
+        let quarantine = self.disk.quarantine();
+        if quarantine.entries()?.len() >= crate::config::limits::QUARANTINED_RECORDS {
+            return Ok(false);
+        }
+        let rename = || shard.rename(digest.to_string(), quarantine, name, RenameHow::Replace);
+        match self.disk.spare().retry(rename) {
+            Err(e) if e.is_full_disk() => Ok(false),
+            renamed => renamed.map(|()| true),
+        }
     }
 }

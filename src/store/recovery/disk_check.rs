@@ -16,7 +16,7 @@
 //! sync, because they may be incomplete.
 //! A value stays if its writer's own fsync succeeded.
 //! If an affected value is pinned, or belongs to a tenant that never evicts, fencefs moves it to
-//! `STORE/data/.quarantine` instead of deleting it.
+//! `STORE/data/.quarantine` instead of deleting it, as long as that directory has room.
 //! Until then, a new reader of such a value gets wrong bytes only if the kernel has dropped the file from
 //! memory.
 //!

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Survivors;
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::os;
+use crate::os::{self, RangeLock};
 use crate::store::index::NodeId;
 use crate::store::open_writes::StagedState;
 
@@ -69,6 +69,16 @@ impl Label {
     }
 }
 
+/// Marks a file whose label the disk has refused. The lock outlasts the daemon, since the kernel keeps a backing file open.
+fn lock_as_readable(file: &File) -> Result<()> {
+    os::lock_range(file, RangeLock::Alone, 0, 1).map(drop)
+}
+
+/// Whether an earlier daemon has marked the file with [`lock_as_readable`].
+pub(super) fn is_locked_as_readable(file: &File) -> bool {
+    os::lock_range(file, RangeLock::Shared, 0, 1).is_ok_and(|was_free| !was_free)
+}
+
 impl Survivors<'_> {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
     pub(crate) fn note_readable(&self, id: NodeId, state: &StagedState, file: &File) {
@@ -77,7 +87,8 @@ impl Survivors<'_> {
         }
         let tenant = self.store.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
         let label = Label { tenant, holder: self.mount().and_then(|mount| mount.holder(id)) };
-        if let Err(e) = os::xattr_set(file, READABLE_XATTR, &label.encode(), os::XattrMode::Set) {
+        let labelled = os::xattr_set(file, READABLE_XATTR, &label.encode(), os::XattrMode::Set);
+        if let Err(e) = labelled.or_else(|_| lock_as_readable(file)) {
             log::debug!("cannot mark a staged file as readable: {e}");
         }
     }

@@ -9,7 +9,7 @@ use rustix::process::Resource;
 
 use super::Survivors;
 use super::adopted::{Access, Holders};
-use super::descriptors::Label;
+use super::descriptors::{Label, is_locked_as_readable};
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Key, Tenant};
@@ -190,10 +190,11 @@ impl Survivors<'_> {
             }
         }
         let label = Label::of(&file);
+        let is_readable = || label.is_some() || holders.can_read || is_locked_as_readable(&file);
         let access = match os::is_written(&file) {
             false => Access::Read,
             // Only a staged file tells whether its writer can read it.
-            true if record.is_none() && label.is_none() && !holders.can_read => Access::Write,
+            true if record.is_none() && !is_readable() => Access::Write,
             true => Access::ReadWrite,
         };
         let tenant =

@@ -27,7 +27,7 @@ impl World<'_> {
             else {
                 return Ok(false);
             };
-            let is_recent = !store.horizon.covers(&file) || !store.horizon.is_behind_horizon(attr.mtime);
+            let is_recent = !store.horizon.covers(&file) || !store.horizon.covers_time(attr.mtime);
             if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }

@@ -1,6 +1,6 @@
 //! Shortened histories with which the simulation has found bugs.
 
-use super::disk::{Disk, bytes_below, is_count_right};
+use super::disk::{Disk, Injector, bytes_below, is_count_right};
 use super::limits::Binding;
 use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
 use super::world::{Setup, World};
@@ -476,4 +476,51 @@ fn an_exchanged_directory_that_had_no_record_survives_a_crash() {
             [Op::MakeDir(made.clone()).into(), Op::Evict { to_percent: 0 }.into(), crashing],
         );
     }
+}
+
+#[test]
+fn a_readable_file_whose_label_was_refused_stays_whole_through_a_crash() {
+    let steps = [
+        Op::BreakDisk { call: "setxattr", errno: libc::EROFS }.into(),
+        Op::Open { writer: 0, path: Path::top("b").join("k"), data: Data { tag: 2, length: 9000 } }.into(),
+        Op::RepairDisk.into(),
+        Step { op: CRASH, fault: Some(Fault::Crash { call: 0 }) },
+        Op::Background.into(),
+    ];
+    passes("ext4", WITHOUT_SYNCS, steps);
+}
+
+#[test]
+fn a_quarantine_that_cannot_grow_blocks_neither_a_recovery_nor_a_start() {
+    for then in [AfterFailure::Recovery, AfterFailure::Crash] {
+        let never_evicts = TenantLimits {
+            quota_bytes: Some(1 << 16),
+            evict: TenantEviction::Never,
+            ..TenantLimits::default()
+        };
+        let mut ops = vec![Op::SetLimits("a", never_evicts)];
+        // One block of the quarantine has room for about 80 names.
+        ops.extend((0..100).map(|n| put(&Path::top("a").join(&n.to_string()), 0)));
+        ops.extend([Op::FillDisk, Op::FailSync(then)]);
+        passes("ext4", WITHOUT_SYNCS, ops);
+    }
+}
+
+#[test]
+fn a_failed_sync_loses_an_edit_that_no_stored_horizon_covers() {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let disk = Disk::of("ext4");
+    let mut world = World::new(&disk, Setup::of(WITHOUT_SYNCS));
+    let key = Path::top("a").join("key");
+    world.step(&put(&key, 100).into()).unwrap();
+    world.store().sync_names().unwrap();
+    // The times of files come from a coarse clock.
+    std::thread::sleep(crate::config::limits::CLOCK_STEP);
+    let edit = Op::Edit { path: key.clone(), offset: 0, data: Data { tag: 2, length: 9 } };
+    world.step(&edit.into()).unwrap();
+    let injector = Injector::start(None, Some(("setxattr", libc::EROFS)));
+    world.store().sync_names().unwrap_err();
+    drop(injector);
+    world.step(&Op::FailSync(AfterFailure::Recovery).into()).unwrap();
+    assert!(world.model.value(&key).is_none());
 }
