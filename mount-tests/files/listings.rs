@@ -86,6 +86,8 @@ fn a_listing_goes_on_after_its_last_key_has_left_the_cache() {
 fn the_kernel_lists_an_unchanged_directory_by_itself() {
     once(|m| {
         let requests = || m.shell("at_rest $R; grep '_count{.*readdir' $R/.fencefs/metrics").ok();
+        // Another test drops the machine's unused inodes, with their listings.
+        let _in_use = File::open(m.keys()).unwrap();
         for key in ["a", "b"] {
             m.shell(&format!("echo v > $M/{key}; at_rest $R; ls $M")).ok();
             let before = requests();

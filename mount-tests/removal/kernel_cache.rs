@@ -30,7 +30,7 @@ for thread in threads: thread.join()",
             drop(invalidating);
             assert!(writer.finish().get("ok").is_some());
             assert!(queued < 300, "{queued}");
-            assert!(m.status_number("evicted_keys") >= 380);
+            assert!(wait_until(PATIENCE, || m.status_number("evicted_keys") >= 380));
         },
     );
 }

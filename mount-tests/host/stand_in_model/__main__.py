@@ -99,8 +99,9 @@ def faults_in(outage: str) -> list[str]:
         with globals()[outage](tenants):
             sequences = [["start", first, *draw.choices(CALLS, k=FURTHER_CALLS)] for first in calls]
             runs = [pool.submit(tenant.make_calls, sequence) for tenant, sequence in zip(tenants, sequences, strict=True)]
+            # The stand-in must serve some call after the first of each tenant.
+            wait_until(lambda: sum(len(tenant.calls) for tenant in tenants) > len(tenants))
             wait_until(lambda: all(run.done() for run in runs) or (not tenants[0].lacks_drive and is_at_rest(threads)))
-            assert sum(len(tenant.calls) for tenant in tenants) > len(tenants), "the stand-in has served no call"
         for run in runs:
             run.result()
     node.becomes("ready")
