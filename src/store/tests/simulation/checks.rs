@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use super::Verdict;
 use super::actions::{LONG_AGO, epoch_attributes, node};
 use super::disk::{bytes_below, is_count_right};
-use super::limits::MOST_KEYS;
+use super::limits::{Binding, MOST_KEYS};
 use super::model::{Answer, Entry, Model, PERIOD_SECONDS, TENANTS, Tree, Value};
 use super::skips::is_excused;
 use super::steps::{Op, Path};
@@ -267,7 +267,10 @@ impl World<'_> {
             || e.kind() == Kind::NotFound && evictions.for_room > 0;
         require!(lacks_room, "an operation fails that should not: {e}; expected {answer:?}");
         require!(!self.only_frees(op), "lack of room blocks what frees space: {e}");
-        require!(*is_tight, "an operation is refused although there is room: {e}");
+        // "Writes in progress" in docs/capacity.md.
+        let is_disk_short = matches!(self.binding, Binding::MinFree | Binding::Disk);
+        let is_hoarding = is_disk_short && outcome.tenant.is_some_and(|name| self.hoards(name));
+        require!(*is_tight || is_hoarding, "an operation is refused although there is room: {e}");
         Ok(())
     }
 

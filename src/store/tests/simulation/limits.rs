@@ -145,7 +145,7 @@ impl World<'_> {
     }
 
     /// Whether deleted and removed files exceed a quota, which has the tenant's new values refused.
-    fn hoards(&self, name: &str) -> bool {
+    pub(super) fn hoards(&self, name: &str) -> bool {
         let in_trash = files_below(&self.disk.store().join("data/.trash"));
         let has_no_key =
             |file: &&HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
