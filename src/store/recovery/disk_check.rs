@@ -16,9 +16,10 @@
 //! sync, because they may be incomplete.
 //! A value stays if its writer's own fsync succeeded.
 //! If an affected value is pinned, or belongs to a tenant that never evicts, fencefs moves it to
-//! `STORE/data/.quarantine` instead of deleting it, as long as that directory has room.
+//! `STORE/data/.quarantine` instead of deleting it.
 //! Until then, a new reader of such a value gets wrong bytes only if the kernel has dropped the file from
 //! memory.
+//! If the quarantine has 1000 entries, or cannot grow on a full disk, fencefs deletes the value.
 //!
 //! An operation that meets a disk error normally changes nothing, and returns the disk's error.
 //! Only these steps can fail after the change has taken effect:
