@@ -257,7 +257,7 @@ impl Fs {
         self.store.migrate(id)?;
         let home = self.store.home_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
-        self.store.attribute_file(id)?.map(change).transpose()
+        self.store.attribute_file_to_change(id)?.map(change).transpose()
     }
 
     fn write_kept(

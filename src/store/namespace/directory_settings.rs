@@ -197,7 +197,9 @@ impl Store {
             }
             return Ok(());
         }
-        let file = self.attribute_file(id)?.ok_or_else(|| Error::new(Kind::Invalid, "it can have no ACL"))?;
+        let file = self
+            .attribute_file_to_change(id)?
+            .ok_or_else(|| Error::new(Kind::Invalid, "it can have no ACL"))?;
         for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
             os::xattr_remove(&file, name)?;
         }

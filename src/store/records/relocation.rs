@@ -1,14 +1,16 @@
 //! Moves the records of a renamed directory to their new keys, one record at a time.
 
 use super::Records;
+use super::lookup::LockedKey;
 use super::moves::{KeyChange, Moved};
 use super::record_file::{RecordLookup, RecordPath};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
+use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::{Route, Surplus};
 
-impl Records<'_> {
+impl<'a> Records<'a> {
     /// Moves one record of a renamed directory to its next path. The caller holds the key's lock. A directory rename
     /// runs in one or more steps, called moves. After this call the record is at the path of its new key, unless a
     /// later step has yet to move it.
@@ -56,6 +58,13 @@ impl Records<'_> {
         tenant_epoch.relocation.set_surplus(place.digest, None);
         let own = index.linked(id)?.blocks.saturating_sub(blocks);
         index.set_blocks(id, own).and(deleted.outcome)
+    }
+
+    /// Locks a key whose record's attributes are about to change, and deletes its surplus record.
+    pub(in crate::store) fn lock_key_to_change(&self, id: NodeId) -> Result<Option<LockedKey<'a>>> {
+        let Some(locked) = self.lock_key(id)? else { return Ok(None) };
+        self.delete_surplus(&locked.tenant_epoch, &locked.place)?;
+        Ok(Some(locked))
     }
 
     /// Ends the current step (move) of a pending directory rename, if all records of that step have moved. Returns

@@ -524,3 +524,23 @@ fn a_failed_sync_loses_an_edit_that_no_stored_horizon_covers() {
     world.step(&Op::FailSync(AfterFailure::Recovery).into()).unwrap();
     assert!(world.model.value(&key).is_none());
 }
+
+#[test]
+fn a_changed_attribute_is_not_undone_by_the_copy_that_a_directory_rename_has_left() {
+    let [old, new] = [&"p".repeat(30), "new"].map(|name| Path::top("a").join(name));
+    // A record with so long a key is moved by a copy.
+    let name = "y".repeat(2500);
+    let key = || new.join(&name);
+    for change in [Op::Retain(key(), 5), Op::Pin(key(), true), Op::SetTtl(key(), true), Op::Age(key())] {
+        let ops = [
+            Op::MakeDir(old.clone()),
+            put(&old.join(&name), 100),
+            Op::BreakDisk { call: "unlink", errno: libc::EROFS },
+            Op::Rename { from: old.clone(), to: new.clone(), how: RenameHow::NoReplace },
+            Op::RepairDisk,
+            change,
+            CRASH,
+        ];
+        passes("ext4", WITHOUT_SYNCS, ops);
+    }
+}
