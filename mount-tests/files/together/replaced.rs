@@ -322,6 +322,33 @@ def exchange():
 }
 
 #[test]
+#[cfg(feature = "failpoints")]
+fn an_overwrite_that_begins_between_two_exchanges_keeps_to_its_own_file() {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+    use crate::barrier::Barrier;
+
+    each_with(
+        |builder| builder.barriers().arg("--durability=fsync"),
+        |m| {
+            let mut writer = m.peer();
+            writer.run("write(M + '/a', b'a' * 600); write(M + '/b', b'b' * 600); at_rest()");
+            let exchange = || renameat_with(CWD, m.key("a"), CWD, m.key("b"), RenameFlags::EXCHANGE).unwrap();
+            let staging = Barrier::at(m, "stage.create");
+            let staged = Barrier::at(m, "overwrite.staged");
+            writer.begin("fd = os.open(M + '/a', os.O_WRONLY | os.O_TRUNC)");
+            for barrier in [staging, staged] {
+                let _open = barrier.hold_first();
+                exchange();
+            }
+            assert!(writer.finish().get("ok").is_some());
+            writer.run("os.write(fd, b'new'); os.close(fd)");
+            assert_eq!(writer.text("read(M + '/a')[:3] + read(M + '/b')[:3]"), "newbbb");
+        },
+    );
+}
+
+#[test]
 fn an_overwrite_is_found_although_its_key_was_evicted_and_missed_meanwhile() {
     each(|m| {
         let (mut a, mut b) = (m.peer(), m.peer());

@@ -313,10 +313,13 @@ impl Fs {
     fn register(&self, op: Opening, old: &Value, writing: &PendingWrite) -> Result<()> {
         let at = writing.place();
         let names = [&at];
+        stall!("overwrite.staged");
         // A create holds the name already.
         let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
-        // If it has missed a rename, it would replace another file.
-        if self.place_of(old)? != at || self.missed_share(op, old) {
+        // The store moves a staged value with its name, also while that name is another file's.
+        let was_moved = self.last_name(writing.node).as_ref() != Some(&at);
+        // If it has missed a rename or followed a wrong one, it would replace another file.
+        if self.place_of(old)? != at || was_moved || self.missed_share(op, old) {
             return Err(Error::raced());
         }
         self.writes.list(writing.node);
