@@ -10,6 +10,7 @@ pub(super) mod health;
 pub(super) mod horizon;
 mod late_space;
 pub(super) mod open_shards;
+mod quarantine;
 mod read_ahead;
 pub(super) mod ready_files;
 pub(super) mod record_attribute;
@@ -198,11 +199,6 @@ impl Disk {
     /// The directory of the epoch directories that removals have moved away and not deleted yet.
     pub(super) fn trash(&self) -> &Dir {
         &self.trash
-    }
-
-    /// The directory of the files that failed validation.
-    pub(super) fn quarantine(&self) -> &Dir {
-        &self.quarantine
     }
 
     /// The directory that has one subdirectory for each tenant.

@@ -117,7 +117,7 @@ impl Records<'_> {
                 "a directory was where the record of {} belongs; moved to .quarantine/{name}",
                 place.key
             );
-            return shard.rename(&canonical, self.disk.quarantine(), name, RenameHow::NoReplace);
+            return self.disk.move_to_quarantine(shard, canonical.as_bytes(), &name, RenameHow::NoReplace);
         }
         let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), false) else { return Ok(()) };
         if let (RecordLookup::Record(_, _, record), Some(key)) = judge(file, tenant_epoch, place.digest)?

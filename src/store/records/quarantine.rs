@@ -66,7 +66,7 @@ impl Records<'_> {
         }
         self.disk.restore()?;
         let name = format!("{}.{digest}.{}", tenant_epoch.tenant, self.disk.next_serial());
-        if self.move_to_quarantine(&shard, digest, &name)? {
+        if self.move_if_room(&shard, digest, &name)? {
             if why == MISPLACED {
                 // The file was stored under the wrong name. The key that it really belongs to could still open it
                 // by file handle, so forget that handle.
@@ -88,13 +88,11 @@ impl Records<'_> {
     }
 
     /// Returns false if the quarantine has reached its limit, or cannot grow on a full disk.
-    fn move_to_quarantine(&self, shard: &Dir, digest: Digest, name: &str) -> Result<bool> {
-        let quarantine = self.disk.quarantine();
-        if quarantine.entries()?.len() >= crate::config::limits::QUARANTINED_RECORDS {
+    fn move_if_room(&self, shard: &Dir, digest: Digest, name: &str) -> Result<bool> {
+        if self.disk.is_quarantine_full()? {
             return Ok(false);
         }
-        let rename = || shard.rename(digest.to_string(), quarantine, name, RenameHow::Replace);
-        match self.disk.spare().retry(rename) {
+        match self.disk.move_to_quarantine(shard, digest.to_string().as_bytes(), name, RenameHow::Replace) {
             Err(e) if e.is_full_disk() => Ok(false),
             renamed => renamed.map(|()| true),
         }

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Removing;
-use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{Digest, Tenant};
@@ -108,7 +107,7 @@ impl Removing<'_> {
         why: &str,
     ) -> Result<()> {
         let path = format!("{at}/{}", name.escape_ascii());
-        if self.disk.quarantine().entries()?.len() >= limits::QUARANTINED_RECORDS {
+        if self.disk.is_quarantine_full()? {
             return Err(Error::new(
                 Kind::NotEmpty,
                 format!(
@@ -119,7 +118,7 @@ impl Removing<'_> {
         }
         step!("removal.stranger");
         let kept = format!("{tenant}.stranger.{}", self.disk.next_serial());
-        match dir.rename(name, self.disk.quarantine(), &kept, RenameHow::NoReplace) {
+        match self.disk.move_to_quarantine(dir, name, &kept, RenameHow::NoReplace) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(()),
             done => done.map_err(|e| e.context(&path))?,
         }

@@ -544,3 +544,18 @@ fn a_changed_attribute_is_not_undone_by_the_copy_that_a_directory_rename_has_lef
         passes("ext4", WITHOUT_SYNCS, ops);
     }
 }
+
+#[test]
+fn a_removal_moves_foreign_files_to_the_quarantine_of_a_full_xfs() {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let disk = Disk::of("xfs");
+    let mut world = World::new(&disk, Setup::of(WITHOUT_SYNCS));
+    world.step(&put(&Path::top("a").join("key"), 0).into()).unwrap();
+    let strangers = 900;
+    for n in 0..strangers {
+        std::fs::write(disk.store().join(format!("data/t/a/notes.{n}")), "").unwrap();
+    }
+    disk.fill();
+    world.store().remove(&crate::store::tests::removal::of_tenant("a", 1)).unwrap();
+    assert_eq!(std::fs::read_dir(disk.store().join("data/.quarantine")).unwrap().count(), strangers);
+}

@@ -1,0 +1,27 @@
+//! The directory of the files that failed validation, and its limit.
+
+use super::Disk;
+use crate::config::limits;
+use crate::error::Result;
+use crate::os::{Dir, RenameHow};
+
+impl Disk {
+    pub(in crate::store) fn quarantine(&self) -> &Dir {
+        &self.quarantine
+    }
+
+    pub(in crate::store) fn is_quarantine_full(&self) -> Result<bool> {
+        Ok(self.quarantine.entries()?.len() >= limits::QUARANTINED_RECORDS)
+    }
+
+    /// Moves an entry of `dir` to the quarantine. On a full XFS or btrfs, the quarantine grows into the spare blocks.
+    pub(in crate::store) fn move_to_quarantine(
+        &self,
+        dir: &Dir,
+        name: &[u8],
+        new_name: &str,
+        how: RenameHow,
+    ) -> Result<()> {
+        self.spare().retry(|| dir.rename(name, &self.quarantine, new_name, how))
+    }
+}
