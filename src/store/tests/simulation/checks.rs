@@ -270,7 +270,10 @@ impl World<'_> {
         // "Writes in progress" in docs/capacity.md.
         let is_disk_short = matches!(self.binding, Binding::MinFree | Binding::Disk);
         let is_hoarding = is_disk_short && outcome.tenant.is_some_and(|name| self.hoards(name));
-        require!(*is_tight || is_hoarding, "an operation is refused although there is room: {e}");
+        if is_excused("a refusal is for lack of room", &[(is_hoarding && !is_tight, "hoarded files")]) {
+            return Ok(());
+        }
+        require!(*is_tight, "an operation is refused although there is room: {e}");
         Ok(())
     }
 

@@ -144,12 +144,13 @@ impl World<'_> {
         keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
     }
 
-    /// Whether deleted and removed files exceed a quota, which has the tenant's new values refused.
+    /// Whether a tenant's deleted and removed files exceed its quota, which has its new values refused.
     pub(super) fn hoards(&self, name: &str) -> bool {
         let in_trash = files_below(&self.disk.store().join("data/.trash"));
         let has_no_key =
-            |file: &&HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
-        let deleted: u64 = self.held_files().iter().filter(has_no_key).map(|it| it.bytes).sum();
+            |file: &HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
+        let own = self.held_files().into_iter().filter(|file| file.tenant == name);
+        let deleted: u64 = own.filter(has_no_key).map(|it| it.bytes).sum();
         deleted > self.model.limits_of(name).quota_bytes.unwrap_or(STORE_QUOTA_BYTES)
     }
 
