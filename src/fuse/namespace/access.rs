@@ -50,12 +50,12 @@ impl NewOwner {
         let owner = Owner { mode: mode | fs.group_bits(at.dir, mode)?, ..self.owner };
         let id = store.make_dir_for(tid, at.dir, &at.name, owner)?;
         step!("mkdir.unnoted");
-        if self.default.is_some()
-            && let Some(file) = store.attribute_file(id)?
-        {
-            write_acl(&file, KEPT_ACCESS, self.access.clone().map(|acl| acl.with_mode(owner.mode)).as_ref())?;
-            write_acl(&file, KEPT_DEFAULT, self.default.as_ref())?;
-            store.recount(id, &file)?;
+        if self.default.is_some() {
+            let access = self.access.clone().map(|acl| acl.with_mode(owner.mode));
+            store.change_attributes(id, |file| {
+                write_acl(file, KEPT_ACCESS, access.as_ref())?;
+                write_acl(file, KEPT_DEFAULT, self.default.as_ref())
+            })?;
         }
         Ok(id)
     }

@@ -194,16 +194,12 @@ impl Fs {
 
     /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
     fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
-        let shared = self.store.set_attr(key, set).and_then(|()| {
-            match (if self.store.has_acls() { self.store.attribute_file(key)? } else { None }, acl) {
-                (Some(file), Some(acl)) => {
-                    self.store.set_attribute(key, &file, (KEPT_ACCESS, acl), XattrMode::Set)
-                }
-                (Some(file), None) => {
-                    os::xattr_remove(&file, KEPT_ACCESS).and_then(|_| self.store.recount(key, &file))
-                }
-                (None, _) => Ok(()),
+        let shared = self.store.set_attr(key, set).and_then(|()| match acl {
+            Some(acl) => self.store.set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
+            None if self.store.has_acls() => {
+                self.store.change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
             }
+            None => Ok(()),
         });
         self.cache.forget_attributes(key);
         shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })

@@ -246,18 +246,14 @@ impl Fs {
     }
 
     /// Changes the record of a key, under its tenant's fence; `None` if the node has no record.
-    fn change_record<T>(
-        &self,
-        id: NodeId,
-        change: impl FnOnce(std::fs::File) -> Result<T>,
-    ) -> Result<Option<T>> {
+    fn change_record<T>(&self, id: NodeId, change: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
         if self.is_top(id) {
             return Ok(None);
         }
         self.store.migrate(id)?;
         let home = self.store.home_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
-        self.store.attribute_file_to_change(id)?.map(change).transpose()
+        change().map(Some)
     }
 
     fn write_kept(
@@ -274,8 +270,7 @@ impl Fs {
             self.store.write_attribute(file, (name, value), mode)
         };
         subject.change_attribute(name, write).unwrap_or_else(|| {
-            let written =
-                self.change_record(id, |file| self.store.set_attribute(id, &file, (name, value), mode))?;
+            let written = self.change_record(id, || self.store.set_key_attribute(id, (name, value), mode))?;
             let why = "the root and tenant directories cannot have user attributes";
             written.ok_or_else(|| Error::new(Kind::Unsupported, why))
         })
@@ -283,8 +278,7 @@ impl Fs {
 
     /// Removes an attribute; whether it was there.
     fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
-        let of_record =
-            |file| os::xattr_remove(&file, name).and_then(|had| self.store.recount(id, &file).map(|()| had));
+        let of_record = || self.store.change_attributes(id, |file| os::xattr_remove(file, name));
         match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
             None => Ok(self.change_record(id, of_record)? == Some(true)),

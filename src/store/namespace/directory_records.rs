@@ -9,10 +9,16 @@ use crate::error::Result;
 use crate::store::Store;
 use crate::store::index::{Directory, NodeId};
 use crate::store::record_file::{RecordLookup, absent};
+use crate::store::records::lookup::LockedKey;
 
 impl Store {
     /// Opens the record of a directory, and creates it if the directory has none yet.
     pub(in crate::store) fn directory_record(&self, id: NodeId) -> Result<File> {
+        self.lock_directory_record(id).map(|(_, file)| file)
+    }
+
+    /// Like [`Store::directory_record`], but keeps the directory's key locked.
+    pub(in crate::store) fn lock_directory_record(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
         let (tenant_epoch, place) = self.records().locate(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let locked = loop {
@@ -21,7 +27,7 @@ impl Store {
             if let RecordLookup::Record(file, _, _) =
                 self.records().open_record(&tenant_epoch, place, false)?
             {
-                return Ok(file);
+                return Ok((locked, file));
             }
             if !tenant_epoch.relocation.blocks(&place.key, place.kind) {
                 break locked;
@@ -29,7 +35,8 @@ impl Store {
             drop(locked);
             self.relocate_records(&tenant_epoch, usize::MAX)?;
         };
-        self.records().record_directory_at(id, &tenant_epoch, &locked.place)
+        let file = self.records().record_directory_at(id, &tenant_epoch, &locked.place)?;
+        Ok((locked, file))
     }
 
     pub(super) fn record_if_implied(&self, id: NodeId) -> Result<()> {

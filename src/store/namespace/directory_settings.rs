@@ -197,14 +197,15 @@ impl Store {
             }
             return Ok(());
         }
-        let file = self
-            .attribute_file_to_change(id)?
-            .ok_or_else(|| Error::new(Kind::Invalid, "it can have no ACL"))?;
-        for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
-            os::xattr_remove(&file, name)?;
+        if id == ROOT {
+            return Err(Error::new(Kind::Invalid, "it can have no ACL"));
         }
-        self.write_acls(&file, &directory.attributes)?;
-        self.capacity().recount(id, &file)
+        self.change_attributes(id, |file| {
+            for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
+                os::xattr_remove(file, name)?;
+            }
+            self.write_acls(file, &directory.attributes)
+        })
     }
 
     pub(in crate::store) fn configure_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {

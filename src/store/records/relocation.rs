@@ -48,7 +48,11 @@ impl<'a> Records<'a> {
 
     /// Deletes the surplus record that a directory rename has left for a locked key, if there is one. Call it
     /// before changing or deleting the key, or the next start would serve the outdated surplus record.
-    pub(super) fn delete_surplus(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
+    pub(in crate::store) fn delete_surplus(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<()> {
         let Some(Surplus { key, blocks }) = tenant_epoch.relocation.surplus(place.digest) else {
             return Ok(());
         };

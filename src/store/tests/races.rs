@@ -95,3 +95,18 @@ fn a_value_and_a_directory_of_one_name() {
     assert_eq!(names(&bench), [""; 0]);
     assert!(records(&bench.root()).is_empty());
 }
+
+/// A directory rename copies some records under their keys' locks, and such a copy would miss the change.
+#[test]
+fn a_key_is_locked_while_its_attributes_change() {
+    let bench = Bench::new(StoreSettings::default());
+    let store: &Arc<Store> = &bench;
+    let value = put(store, b"value", b"value").unwrap();
+    let directory = store.make_dir(default_dir(store), b"directory", owner()).unwrap();
+    for id in [value, directory] {
+        let try_lock = || crate::at_once::at_once(|| store.records().lock_key(id).map(drop));
+        let is_locked = || std::thread::scope(|scope| scope.spawn(try_lock).join().unwrap().is_err());
+        assert!(store.change_attributes(id, |_| Ok(is_locked())).unwrap());
+        assert!(!is_locked());
+    }
+}

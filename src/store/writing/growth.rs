@@ -10,7 +10,7 @@ use crate::os::{self, XattrMode};
 use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::space::growth::Allocation;
-use crate::store::space::quota::SpaceRequest;
+use crate::store::space::quota::{Reservation, SpaceRequest};
 
 impl Store {
     /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
@@ -49,15 +49,26 @@ impl Store {
         attribute: (&str, &[u8]),
         mode: XattrMode,
     ) -> Result<()> {
-        let (name, value) = attribute;
-        let needs = SpaceRequest {
-            bytes: (value.len() as u64).next_multiple_of(4096),
-            key: false,
-            is_content: false,
-        };
-        let _reservation = self.capacity().reserve(&*self.records().tenant_epoch_of(id)?, needs, Some(id))?;
-        self.disk.write_attribute(file, name, value, mode)?;
+        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
+        self.write_attribute(file, attribute, mode)?;
         self.capacity().recount(id, file)
+    }
+
+    /// Like [`Store::set_attribute`], but opens the record itself, and keeps a rename from copying it meanwhile.
+    pub(crate) fn set_key_attribute(
+        &self,
+        id: NodeId,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
+        self.change_attributes(id, |file| self.write_attribute(file, attribute, mode))
+    }
+
+    fn reserve_for_attribute(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
+        let bytes = (value.len() as u64).next_multiple_of(4096);
+        let needs = SpaceRequest { bytes, key: false, is_content: false };
+        self.capacity().reserve(&*self.records().tenant_epoch_of(id)?, needs, Some(id))
     }
 
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
