@@ -187,11 +187,8 @@ impl Fs {
             // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
             self.store.mark_used(id, self.opens.processes.opener(who));
         }
-        if let Some(mode) = set.mode.filter(|_| self.store.has_acls())
-            && let Some(file) = self.attributes(who, id)?
-        {
-            let acl = read_acl(&file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode));
-            write_acl(&file, KEPT_ACCESS, acl.as_ref())?;
+        if let Some(mode) = set.mode.filter(|_| self.store.has_acls()) {
+            self.set_mode_of_acl(who, id, mode)?;
         }
         if only_times {
             return Ok(());
@@ -203,6 +200,22 @@ impl Fs {
             Err(Error::raced())
         } else {
             Ok(())
+        }
+    }
+
+    fn set_mode_of_acl(&self, who: Caller, id: NodeId, mode: u32) -> Result<()> {
+        let change = |file: &std::fs::File| {
+            let acl = read_acl(file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode));
+            write_acl(file, KEPT_ACCESS, acl.as_ref())
+        };
+        let key = self.key_of(who, id);
+        match self.subject(who, key).file() {
+            Some(file) => change(&file),
+            None if self.is_top(key) || self.store.is_implied(key) => Ok(()),
+            None => match self.store.change_attributes(key, change) {
+                Err(_) if self.key_of(who, id) != key => Err(Error::raced()),
+                changed => changed,
+            },
         }
     }
 }

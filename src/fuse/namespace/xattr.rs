@@ -135,7 +135,7 @@ impl Fs {
     }
 
     /// Whether a node is the root or a tenant's directory, which have no record.
-    fn is_top(&self, id: NodeId) -> bool {
+    pub(super) fn is_top(&self, id: NodeId) -> bool {
         id == ROOT || self.store.is_tenant_dir(id)
     }
 

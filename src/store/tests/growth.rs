@@ -102,6 +102,8 @@ fn attributes_are_counted() {
     let file = bench.attribute_file(node).unwrap().unwrap();
     let large = vec![b'x'; 3000];
     bench.set_attribute(node, &file, ("user.large", &large), XattrMode::Set).unwrap();
+    let other = put(&bench, b"b", b"value").unwrap();
+    bench.set_key_attribute(other, ("user.large", &large), XattrMode::Set).unwrap();
     bench.sound();
     bench.set_pinned(node, true).unwrap();
     bench.set_ttl(node, Some(60)).unwrap();

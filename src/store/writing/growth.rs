@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, XattrMode};
@@ -61,6 +61,8 @@ impl Store {
         attribute: (&str, &[u8]),
         mode: XattrMode,
     ) -> Result<()> {
+        // The reservation may evict, so it cannot run under the key's lock. It must not evict for a key that is gone.
+        drop(self.records().lock_key_to_change(id)?.ok_or_else(Error::no_key)?);
         let _reservation = self.reserve_for_attribute(id, attribute.1)?;
         self.change_attributes(id, |file| self.write_attribute(file, attribute, mode))
     }

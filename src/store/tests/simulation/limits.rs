@@ -151,7 +151,7 @@ impl World<'_> {
             |file: &HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
         let own = self.held_files().into_iter().filter(|file| file.tenant == name);
         let deleted: u64 = own.filter(has_no_key).map(|it| it.bytes).sum();
-        deleted > self.model.limits_of(name).quota_bytes.unwrap_or(STORE_QUOTA_BYTES)
+        deleted > self.model.limits_of(name).quota_bytes.unwrap_or(self.binding.quota_bytes())
     }
 
     pub(super) fn in_buckets_is_empty(&self) -> bool {
