@@ -144,14 +144,17 @@ impl World<'_> {
         keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
     }
 
-    /// Whether a tenant's deleted and removed files exceed its quota, which has its new values refused.
+    /// Whether deleted and removed files exceed the store's quota, or a tenant's own exceed its quota. Its new
+    /// values are then refused.
     pub(super) fn hoards(&self, name: &str) -> bool {
         let in_trash = files_below(&self.disk.store().join("data/.trash"));
         let has_no_key =
             |file: &HeldFile| file.is_deleted || in_trash.iter().any(|it| it.ino() == file.inode);
-        let own = self.held_files().into_iter().filter(|file| file.tenant == name);
-        let deleted: u64 = own.filter(has_no_key).map(|it| it.bytes).sum();
-        deleted > self.model.limits_of(name).quota_bytes.unwrap_or(self.binding.quota_bytes())
+        let deleted: Vec<_> = self.held_files().into_iter().filter(has_no_key).collect();
+        let all: u64 = deleted.iter().map(|file| file.bytes).sum();
+        let own: u64 = deleted.iter().filter(|file| file.tenant == name).map(|file| file.bytes).sum();
+        all > self.binding.quota_bytes()
+            || self.model.limits_of(name).quota_bytes.is_some_and(|quota| own > quota)
     }
 
     pub(super) fn in_buckets_is_empty(&self) -> bool {
