@@ -35,7 +35,11 @@ impl Store {
             drop(locked);
             self.relocate_records(&tenant_epoch, usize::MAX)?;
         };
-        let file = self.records().record_directory_at(id, &tenant_epoch, &locked.place)?;
+        let counted = self.index.lock().counted_bytes(id);
+        let reserve = |bytes: u64| {
+            self.capacity().reserve_for_attributes(tenant_epoch.number, bytes.saturating_sub(counted))
+        };
+        let file = self.records().record_directory_at(id, &tenant_epoch, &locked.place, reserve)?;
         Ok((locked, file))
     }
 

@@ -79,12 +79,13 @@ impl<'a> Records<'a> {
     }
 
     /// Creates the record of a directory that so far exists only in the index (an implied directory). The caller
-    /// must keep the directory's key from changing during the call.
-    pub(in crate::store) fn record_directory_at(
+    /// must keep the directory's key from changing during the call. `reserve` gets the bytes that the record takes.
+    pub(in crate::store) fn record_directory_at<R>(
         &self,
         id: NodeId,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
+        reserve: impl FnOnce(u64) -> Result<R>,
     ) -> Result<File> {
         self.disk.with_staging_name(place.digest, |name| {
             let attr = self.index.lock().dir(id)?.attr;
@@ -100,6 +101,7 @@ impl<'a> Records<'a> {
                 os::sync_file(&file)?;
             }
             let Attr { blocks, ino, .. } = os::stat(&file)?;
+            let _reservation = reserve(blocks * 512)?;
             self.disk.staging().rename(name, &shard, place.digest.to_string(), RenameHow::Replace)?;
             tenant_epoch.known.add(place.digest, ino);
             {

@@ -559,3 +559,22 @@ fn a_removal_moves_foreign_files_to_the_quarantine_of_a_full_xfs() {
     world.store().remove(&crate::store::tests::removal::of_tenant("a", 1)).unwrap();
     assert_eq!(std::fs::read_dir(disk.store().join("data/.quarantine")).unwrap().count(), strangers);
 }
+
+#[test]
+fn a_full_tenant_that_never_evicts_gets_no_block_for_the_late_record_of_a_directory() {
+    let [from, to] = ["t", "u"].map(|letter| Path::top("a").join(&letter.repeat(200)));
+    let one_block =
+        TenantLimits { quota_bytes: Some(4096), evict: TenantEviction::Never, ..TenantLimits::default() };
+    let ops = [
+        Op::MakeDir(from.clone()),
+        Op::KeepDirectories("a", true),
+        // The removal cannot write the record of the directory that it keeps.
+        Op::BreakDisk { call: "create", errno: libc::EROFS },
+        Op::Remove { tenant: Some("a"), mode: Mode::Physical, at_once: true },
+        Op::RepairDisk,
+        put(&Path::top("a").join("k"), 100),
+        Op::SetLimits("a", one_block),
+        Op::Rename { from, to, how: RenameHow::NoReplace },
+    ];
+    passes("ext4", WITHOUT_SYNCS, ops);
+}
