@@ -142,7 +142,7 @@ pub(crate) fn passthrough_matrix() -> Vec<&'static str> {
     }
 }
 
-/// Runs a test in two legs: with passthrough and the README's options, and without either.
+/// Runs a test in two legs: with passthrough and the shipped options, and without either.
 pub(crate) fn each(body: impl Fn(&mut Mount)) {
     each_with(|builder| builder, body);
 }
@@ -187,7 +187,7 @@ pub(crate) fn in_turn(turn: usize, settings: impl Fn(Builder) -> Builder, body: 
 /// Settings of a mount to be made.
 #[derive(Default)]
 pub(crate) struct Builder {
-    /// Whether the mount has the README's options. `args` come after them, and override them.
+    /// Whether the mount has the shipped options. `args` come after them, and override them.
     is_shipped: bool,
     args: Vec<OsString>,
     env: Vec<(String, String)>,
@@ -198,7 +198,7 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// The README's options.
+    /// The shipped options.
     pub(crate) fn new() -> Builder {
         Builder::default().shipped(true)
     }
@@ -207,7 +207,7 @@ impl Builder {
         Builder::new().shipped(passthrough == "on")
     }
 
-    /// The README's options, or the program's defaults.
+    /// The shipped options, or the program's defaults.
     pub(crate) fn shipped(mut self, is_shipped: bool) -> Builder {
         self.is_shipped = is_shipped;
         self

@@ -1,7 +1,7 @@
 //! Tests against the real binary and a real mount: what a user sees, nothing of the inside.
 //!
 //! Each test makes its own store and mount below the temporary directory and removes both. Where mounting is not
-//! possible (see `machine.rs`) a test says so and returns. Mounts have the README's options, and the leg without passthrough
+//! possible (see `machine.rs`) a test says so and returns. Mounts have the shipped options, and the leg without passthrough
 //! has the program's defaults. `FENCEFS_TEST_PASSTHROUGH` (`on`, `off`, `both`)
 //! picks how values travel; `FENCEFS_TEST_CHECKSUM` (`on`) mounts all stores with checksums; `FENCEFS_TEST_ROUNDS` sets how often the crash test kills the daemon,
 //! `FENCEFS_TEST_STORM_KILLS` how often the storm does, `FENCEFS_TEST_LEADER_KILLS` how often the leader of etcd is; `FENCEFS_TEST_SEED` repeats one storm.

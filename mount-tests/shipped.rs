@@ -1,6 +1,6 @@
-//! The options of the README's mount command, which the tests use unless they ask for others.
+//! The shipped options, which the tests use unless they ask for others: those of the README, except the stand-in's.
 //!
-//! Only the tests in `host/` add the options of the stand-in, since it would answer whenever a busy machine starts slowly.
+//! A stand-in would answer whenever a busy machine starts slowly. docs/dev/testing.md says which tests have one.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;

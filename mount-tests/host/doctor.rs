@@ -2,6 +2,7 @@
 
 use super::on_a_host;
 use crate::harness::is_linux_at_least;
+use crate::recipe::Recipe;
 
 /// `finds CHECK PATTERN [ARGUMENT...]` expects that problem, with a cure. `warns` expects a warning.
 const DOCTOR: &str = r#"
@@ -34,14 +35,9 @@ assert {c["check"] for c in checks if c["level"] != "ok"} - {"build"} <= (set() 
 
 #[test]
 fn the_readmes_recipe_serves_only_the_engines_user_and_gets_no_warning() {
-    let (_, section) = include_str!("../../README.md").split_once("## With an engine").unwrap();
-    let block =
-        section.split("```").nth(1).unwrap().replace("/srv/kv", "$W/disk").replace("/mnt/cache", "$R");
-    let (commands, engine) = block.strip_prefix("sh\n").unwrap().split_once("vllm serve").unwrap();
-    let directory = engine.split('"').find(|word| word.starts_with("$R")).unwrap();
+    let Recipe { commands, directory, .. } = Recipe::on_a_host();
     doctor(&format!(
-        r#"sudo() {{ "$@"; }}; fencefs() {{ $F "$@"; }}; USER=nobody
-           {commands}
+        r#"{commands}
            timeout 60 sh -c "until $F status $R --json | grep -Eq '.state.: ?.ready'; do sleep 0.1; done"
            setpriv --reuid nobody --regid 65534 --clear-groups sh -ec "mkdir {directory}/model; echo v > {directory}/model/k"
            fails 1 'Permission denied' setpriv --reuid 3000 --regid 3000 --clear-groups cat {directory}/model/k

@@ -33,7 +33,7 @@ fails() { local status=0; "${@:3}" > said 2>&1 || status=$?; [ $status = $1 ]; g
 
 /// Runs a script in a mount namespace of its own, where no other test copies its mounts.
 #[track_caller]
-fn on_a_host(script: &str) {
+pub(crate) fn on_a_host(script: &str) {
     if !can_mount_images() {
         return;
     }

@@ -38,12 +38,12 @@ fn modes(body: impl Fn(&Mount, &str)) {
     modes_of("1GiB", body);
 }
 
-/// The README's options for the store of [`on_disk`].
+/// The shipped options for the store of [`on_disk`].
 pub(crate) fn shipped_on_disk() -> String {
     format!("--require-drive=$W/disk {}", shipped::PRESET)
 }
 
-/// Runs a test for stores of this quota in two legs: with passthrough and the README's options, and without either.
+/// Runs a test for stores of this quota in two legs: with passthrough and the shipped options, and without either.
 pub(crate) fn modes_of(size: &str, body: impl Fn(&Mount, &str)) {
     if can_mount_images() {
         for mode in passthrough_matrix() {

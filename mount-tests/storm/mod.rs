@@ -1,5 +1,5 @@
 //! The storm: four tenants, eight writers, readers, removals from three interfaces, and a daemon that is killed again
-//! and again, by turns alone and with its supervisor. The mount has the README's options, also without passthrough. Every value says what it is; the checker (`storm_check`) says what may be seen.
+//! and again, by turns alone and with its supervisor. The mount has the shipped options, also without passthrough. Every value says what it is; the checker (`storm_check`) says what may be seen.
 //!
 //! `FENCEFS_TEST_SEED` repeats one (as far as threads allow), `FENCEFS_TEST_STORM_KILLS` sets how often the daemon is
 //! killed.

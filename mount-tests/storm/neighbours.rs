@@ -1,5 +1,5 @@
 //! A storm of hostile neighbours, beside a tenant that stays within its reserve and a pool file whose reader checks every byte. The
-//! mount has the README's options, and its daemon is killed again and again.
+//! mount has the shipped options, and its daemon is killed again and again.
 
 use std::time::Duration;
 

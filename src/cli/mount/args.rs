@@ -368,13 +368,14 @@ const LOGGING: &str = "Logging and metrics";
 
 const AFTER_SHORT_HELP: &str = "\
 In production: fencefs mount /srv/kv/store /mnt/cache --preset engines \\
-  --max-wait 1s --require-drive /srv/kv --serve-without-drive
+  --max-wait 1s --require-drive /srv/kv --serve-without-drive \\
+  --tenants /etc/fencefs/tenants.toml
 `fencefs mount --help` lists all options.";
 
 const AFTER_HELP: &str = "\
 Sizes need a unit: 100G and 100GiB use powers of 1024, and 100GB uses powers of 1000.
 In fstab, the type is fuse.fencefs, and the options for production are
-preset=engines,max_wait=1s,require_drive=/srv/kv,serve_without_drive,nofail";
+preset=engines,max_wait=1s,require_drive=/srv/kv,serve_without_drive,tenants=/etc/fencefs/tenants.toml,nofail";
 
 const LEVELS: [(&str, LevelFilter); 4] = [
     ("error", LevelFilter::Error),
