@@ -19,7 +19,7 @@ from benchlib.engine_clients import build_library
 from benchlib.engine_rows import COPYING, FENCEFS, MERGERFS, OTHER, OTHER_COPYING, PLAIN, Row
 from benchlib.engines import Column
 from benchlib.large_host_cases import CASES, LATENCY, WINDOW, BufferedGets, Case, Figures, LargeGets, Neighbour
-from benchlib.large_host_page import LONE_PUTS, Cell, Measured, tables, text_of
+from benchlib.large_host_page import LONE_PUTS, VARYING_RUNS, VARYING_THREADS, Cell, Measured, tables, text_of
 from benchlib.page import about
 from benchlib.shapes import SGLANG
 from benchlib.slow_disk import READ_AHEAD_KIB, GaugedDevice
@@ -67,6 +67,15 @@ def measure_row(cells: list[Cell], device: GaugedDevice, args: argparse.Namespac
         return {cell: measure(case, cell) for cell in cells}
 
 
+def measure_worst(cells: list[Cell], device: GaugedDevice, args: argparse.Namespace) -> Measured:
+    """Repeats the cells that have several runs, each time in a new place, and keeps the run with the least in flight."""
+    measured = measure_row(cells, device, args)
+    for cell in measured:
+        for _ in range(cell.runs - 1):
+            measured[cell] = min(measured[cell], measure_row([cell], device, args)[cell])
+    return measured
+
+
 def measure_crowds(cells: list[Cell], args: argparse.Namespace) -> Measured:
     """A row that fails is added to `args.failed`, and the others go on."""
     measured: Measured = {}
@@ -74,7 +83,7 @@ def measure_crowds(cells: list[Cell], args: argparse.Namespace) -> Measured:
         for name, row in itertools.groupby(cells, lambda cell: cell.row):
             begun = time.monotonic()
             try:
-                figures = measure_row(list(row), device, args)
+                figures = measure_worst(list(row), device, args)
             except (OSError, subprocess.SubprocessError) as e:
                 args.failed.append(f"{name}: {e}")
                 print(f"bench: FAILED: {args.failed[-1]}", file=sys.stderr)
@@ -108,6 +117,7 @@ def method(args: argparse.Namespace) -> str:
 - method: a figure in flight is the mean over {WINDOW} latencies, or over one buffered get by each thread. Puts with cold victims or
   shards have 4 KiB, and are buffered with cold shards or on mergerfs. "Refused" means that O_DIRECT failed with EINVAL.
   Without fencefs, each writer deletes one victim itself, and the directories are the shards.
+  On a mount, the daemon counts the puts. Cold shards with {VARYING_THREADS} threads show the worst of {VARYING_RUNS} runs.
   Shards have the size that 150,000 keys give them. The neighbour is another tenant, which makes {Neighbour.gets} direct gets.
   One thread's buffered puts are SGLang's, into a store with room on a disk in memory, and are medians of {args.rounds} rounds.
 """

@@ -28,6 +28,7 @@ SETTLING = 1.5
 WINDOW = 3
 SAMPLE_SECONDS = 0.005
 LONGEST_GET = 4
+LONGEST_PUTS = 10
 
 # A figure, and after it any that the page shows in brackets.
 Figures = tuple[float, ...]
@@ -79,9 +80,9 @@ class Case(ABC):
     def measure(self, threads: int) -> Figures:
         with self.tenant.clients(threads, self.direct) as clients, self.running(clients):
             time.sleep(SETTLING * self.latency)
-            return self.watch()
+            return self.watch(threads)
 
-    def watch(self) -> Figures:
+    def watch(self, threads: int) -> Figures:
         end = time.monotonic() + WINDOW * self.latency
         return (mean_until(lambda: time.monotonic() > end, self.in_flight),)
 
@@ -163,11 +164,18 @@ class ColdPuts(Case):
 
     unit = "reads in flight (puts a second)"
 
-    def watch(self) -> Figures:
+    def stored(self) -> int:
+        """The daemon counts each value, also while the library's call for many values has not returned."""
+        return int(self.place.status()["served"]["puts"]) if self.place.is_fencefs else len(self.tenant.put_keys)
+
+    def watch(self, threads: int) -> Figures:
+        """The library stores a call's values in bursts, so the rate is taken over at least one put for each thread."""
+        before = self.stored()
         begun = time.monotonic()
-        before = len(self.tenant.put_keys)
-        figures = super().watch()
-        return *figures, (len(self.tenant.put_keys) - before) / (time.monotonic() - begun)
+        figures = super().watch(threads)
+        while self.stored() < before + threads and time.monotonic() < begun + LONGEST_PUTS:
+            time.sleep(self.latency / 4)
+        return *figures, (self.stored() - before) / (time.monotonic() - begun)
 
 
 class ColdVictims(ColdPuts):

@@ -29,13 +29,24 @@ class Cell(NamedTuple):
     def row(self) -> str:
         return f"{self.case}, {place_name(self.column)}"
 
+    @property
+    def runs(self) -> int:
+        return VARYING_RUNS if self.case == ColdShards.name and self.threads == VARYING_THREADS else 1
+
     def __str__(self) -> str:
         return f"{self.row}, {threads_name(self.threads)}"
 
 
 Measured = dict[Cell, Figures]
+# With this many threads, the reads in flight at cold shards vary widely, so the worst of several runs counts.
+VARYING_THREADS = 32
+VARYING_RUNS = 5
 # The least that must be in flight.
-DEPTH_TARGETS = {Cell(ColdVictims.name, FENCEFS, 64): 24, Cell(ColdShards.name, FENCEFS, 32): 12, Cell(LargeGets.name, COPYING, 8): 48}
+DEPTH_TARGETS = {
+    Cell(ColdVictims.name, FENCEFS, 64): 24,
+    Cell(ColdShards.name, FENCEFS, VARYING_THREADS): 12,
+    Cell(LargeGets.name, COPYING, 8): 48,
+}
 # The longest times, as multiples of ext4's.
 TIME_TARGETS = {
     **{Cell(BesideVictims.name, column, 128): 1.5 for column in (FENCEFS, COPYING)},
@@ -67,7 +78,8 @@ def target_line(measured: Measured, cell: Cell) -> list[str]:
         if plain and math.isfinite(plain[0]):
             ratio = own[0] / plain[0]
             verdict = ("met" if ratio <= TIME_TARGETS[cell] else "NOT MET") + (f" ({ratio:.2f})" if math.isfinite(ratio) else "")
-    return [f"{cell}: {UNITS[cell.case]}", text_of(own), text_of(plain), target, verdict]
+    runs = f", the worst of {cell.runs} runs" if cell.runs > 1 else ""
+    return [f"{cell}{runs}: {UNITS[cell.case]}", text_of(own), text_of(plain), target, verdict]
 
 
 def table_of(measured: Measured, case: str) -> str:
