@@ -5,6 +5,7 @@
 //! killed.
 
 pub(crate) mod check;
+mod day;
 mod histories;
 mod linearizable;
 mod neighbours;

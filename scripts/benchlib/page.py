@@ -26,6 +26,7 @@ HEADINGS = {
     "large": "## Millions of keys\n",
     "retentions": "## Retentions\n",
     "outages": "## Outages\n",
+    "day": "## A day in production\n",
 }
 # Other names that --parts accepts.
 SUCCESSORS = {"values": "engines", "cold": "engines", "puts": "engines", "clear": "removal"}

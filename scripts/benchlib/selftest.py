@@ -1,6 +1,7 @@
 """What of the bench needs neither root nor a mount, on figures that are made up and in temporary directories."""
 
 import itertools
+import errno
 import math
 import os
 import random
@@ -8,12 +9,15 @@ import tempfile
 import threading
 from typing import Any
 
-from benchlib import counts, crowds, engine_page, engine_rows, figures, gauged_disk, large, large_host_page, losses, manual, neighbours, plot, trace
+from benchlib import counts, crowds, day, engine_page, engine_rows, figures, gauged_disk, large, large_host_page, losses, manual, neighbours, plot, trace
 from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
 from benchlib.engine_clients import Engine
 from benchlib.engine_mounts import Place
 from benchlib.page import markdown_table, page, parts_of
+from soaklib import verdict
+from soaklib.calls import Call
+from soaklib.load import Record, Wrong
 
 
 def expect(is_so, what):
@@ -156,6 +160,29 @@ def test_large_host_page() -> None:
     expect(table.endswith("| fencefs | 12 (3.0) |  |\n| mergerfs |  | refused |"), "a refusal differs from a cell that was not chosen")
 
 
+def test_day() -> None:
+    def call(tenant: str, name: str, began: float, ended: float, error: int) -> Call:
+        return Call(tenant, name, began, began, ended, error)
+
+    events = [verdict.Event("calm", 0), verdict.Event("removal", 10, verdict.REMOVAL, "a", settled=20)]
+    calls = [call("a", "close", 9, 21, errno.ESTALE), call("a", "rename", 11, 12, 0), call("a", "close", 1, 2, errno.ESTALE),
+             call("b", "close", 11, 12, errno.ESTALE), call("a", "close", 21, 22, errno.ESTALE), call("a", "close", 11, 12, errno.ENOSPC)]
+    calm, removal = verdict.tallies(events, Record(calls, [Wrong("a", "wrong bytes", 3)])).values()
+    expect(calm.forbidden == {"close ESTALE": 1, "a got wrong bytes": 1}, "nothing may fail without an event")
+    expect(removal.allowed == {"close ESTALE": 1} and (removal.puts, removal.longest_seconds) == (1, 12), "a call counts where it ends")
+    expect(removal.forbidden == {"close ESTALE": 2, "close ENOSPC": 1}, "an event excuses no other tenant, later put or other errno")
+    figures = {"large put beside small ones": 2.0, "large put alone": 1.0, "lateness of expiry under overload": math.inf,
+               "lateness of retention under overload": 2.0}
+    results = {"is_complete": True, "events": {"a reload, with a stand-in": vars(removal)}, "figures": figures}
+
+    def verdicts() -> list[str]:
+        return [cells[-1] for cells in manual.first_table(day.target_table({"new": results}) + "\n")[1:]]
+
+    expect(verdicts() == ["NOT MET", "NOT MET", "met", "NOT MET", "met"], "each target is an upper limit")
+    results["is_complete"] = False
+    expect("met" not in verdicts(), "a day that ended early meets no target")
+
+
 def test_gauges() -> None:
     gauge = gauged_disk.Gauge(latency=10)
     queue = gauged_disk.Queue(gauge)
@@ -223,6 +250,7 @@ def run_all():
     test_manual()
     test_neighbours()
     test_large_host_page()
+    test_day()
     test_gauges()
     test_crowd()
     test_counts()
