@@ -17,15 +17,20 @@ KIB = 1 << 10
 SIZES = tuple(kib * KIB for kib in (16, 16, 16, 16, 32, 32, 64, 256))
 DIGITS = 64
 SIZE_DIGITS = 8
+# UCM opens a block's temporary file once for each layer of the model, and computes the next layer in between.
+UCM = Backend("UCM", "{0}", os.O_DIRECT)
+LAYERS = 4
+LAYER_SECONDS = 0.05
 
 
 class Engine(NamedTuple):
     tenant: str
     backend: Backend
     threads: int
+    writes_layers: bool = False
 
 
-ENGINES = (Engine("vllm", VLLM, 32), Engine("sglang", SGLANG, 32))
+ENGINES = (Engine("vllm", VLLM, 32), Engine("sglang", SGLANG, 32), Engine("ucm", UCM, 16, writes_layers=True))
 
 
 class Call(NamedTuple):
@@ -105,6 +110,18 @@ class Client:
         finally:
             self.call("close", os.close, fd)
 
+    def write_in_layers(self, path: str, value: bytes) -> None:
+        """The writer gives up if a layer is not written. It ignores a failed close, at which fencefs itself has dropped the layer."""
+        length = len(value) // LAYERS
+        for offset in range(0, len(value), length):
+            time.sleep(LAYER_SECONDS)
+            fd = self.call("create", os.open, path, os.O_CREAT | os.O_WRONLY | self.engine.backend.flags, 0o644)
+            try:
+                self.write(fd, value[offset : offset + length], offset)
+            finally:
+                with contextlib.suppress(OSError):
+                    self.call("close", os.close, fd)
+
     def put(self, key: str, open_seconds: float) -> None:
         self.operation_began = time.monotonic()
         path = self.engine.backend.path(self.directory, key)
@@ -113,7 +130,10 @@ class Client:
         if self.engine.backend.makes_directories:
             self.make_directories(os.path.dirname(path))
         try:
-            self.write_in_one_open(temporary, value_of(key), open_seconds)
+            if self.engine.writes_layers:
+                self.write_in_layers(temporary, value_of(key))
+            else:
+                self.write_in_one_open(temporary, value_of(key), open_seconds)
             self.call("rename", os.rename, temporary, path)
         except OSError:
             with contextlib.suppress(OSError):

@@ -104,7 +104,11 @@ class EngineProcess:
         with contextlib.suppress(OSError):
             client.put(key, rng.uniform(0.5, 1) * self.pace.open_seconds)
             progress.last_put = client.operation_began
-            self.recent.append((key, time.monotonic()))
+            stored = time.monotonic()
+            self.recent.append((key, stored))
+            # A block that lacks a layer must be found before it is evicted.
+            if self.engine.writes_layers and not self.pace.only_puts:
+                self.check(client, progress, key, stored)
         if self.recent and not self.pace.only_puts:
             with contextlib.suppress(OSError):
                 self.check(client, progress, *rng.choice(self.recent))
