@@ -6,6 +6,7 @@ mod cases;
 mod checksum;
 mod early_names;
 mod inplace;
+mod layered;
 mod listings;
 mod locks;
 mod lost_data;

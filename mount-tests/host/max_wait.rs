@@ -178,3 +178,16 @@ fn a_hand_over_first_empties_a_large_cache_of_the_kernel() {
            exec 7<&-; $F umount $R"#,
     );
 }
+
+#[test]
+fn a_temporary_file_that_missed_a_part_in_the_stand_in_is_not_renamed() {
+    with_slow_store(
+        r#"start; becomes ready
+           layer() { head -c 64K /dev/urandom | dd of=$M/$1.tmp bs=64K seek=$2 iflag=fullblock conv=notrunc; }
+           layer before 0; sync $M; crash
+           fails 1 'No space' layer before 1; fails 1 'No space' layer within 0; fails 1 'No space' layer again 0; release
+           layer before 2; layer within 1; layer again 0
+           for key in before within; do fails 1 'No such file' mv $M/$key.tmp $M/$key; done
+           mv $M/again.tmp $M/again; [ $(ls $M) = again ]; $F umount $R"#,
+    );
+}

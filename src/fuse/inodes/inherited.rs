@@ -20,6 +20,7 @@ use super::incarnation::Incarnation;
 use super::lines::{JournalPlace, cookies_of};
 use super::places::{Places, Position};
 use super::searches::Searches;
+use super::unfinished::UnfinishedPuts;
 use crate::percent::{decode, encode};
 use crate::store::{NodeId, ROOT, Store};
 use crate::tables::SplitMap;
@@ -95,6 +96,7 @@ pub(in crate::fuse) struct InheritedInodes {
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
     /// The searches that a stand-in passes on, since only the store can judge them.
     pub(super) searches: Searches,
+    pub(super) puts: UnfinishedPuts,
 }
 
 /// What stands at a place now.
@@ -150,6 +152,7 @@ impl InheritedInodes {
             vacated: Vec::new(),
             refused_opens: notes.refused_opens,
             searches: Searches::default(),
+            puts: notes.puts,
         };
         let mut closed = HashSet::new();
         if store.is_stand_in() {

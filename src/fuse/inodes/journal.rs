@@ -22,6 +22,7 @@ use super::inherited::State;
 use super::lines::{self, JournalPlace, Line};
 use super::places::Position;
 use super::searches::Searches;
+use super::unfinished::{Put, PutName};
 use crate::error::Result;
 use crate::fuse::writes::EntryName;
 use crate::long_step::{LongStep, Phase};
@@ -40,6 +41,8 @@ pub(super) struct Journal {
     file: File,
     length: u64,
     lines: usize,
+    /// Lines that the next write takes along, since a crash may lose them.
+    postponed: String,
     /// The directories that this daemon has added to the inherited ones.
     directories: BTreeSet<NodeId>,
     /// The nodes that the kernel has. `None` if it has the epoch.
@@ -62,6 +65,8 @@ struct Rewrite {
     /// The last directory, and the last node of `Journal::cached`, whose line was repeated.
     directory: NodeId,
     cached: NodeId,
+    /// The sequence number of the last unfinished put whose line was repeated.
+    put: u64,
 }
 
 /// The next nodes after `last`, which is advanced.
@@ -100,6 +105,7 @@ impl Journal {
             file,
             length,
             lines: 0,
+            postponed: String::new(),
             directories: BTreeSet::new(),
             cached: None,
             moving: 0,
@@ -115,7 +121,13 @@ impl Journal {
         self.append(&text);
     }
 
+    fn postpone(&mut self, line: &Line<'_>) {
+        self.postponed += &line.to_string();
+        self.lines += 1;
+    }
+
     fn append(&mut self, text: &str) {
+        let text = std::mem::take(&mut self.postponed) + text;
         if let Err(e) = self.file.write_all_at(text.as_bytes(), self.length) {
             log::warn!(
                 "cannot record an open file for the next daemon ({e}): after a hand-over, programs may \
@@ -180,7 +192,7 @@ impl Inodes {
     fn rewrite_some(&self, journal: &mut Journal) {
         let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
             journal.lines = 0;
-            Rewrite { begin: journal.length, inherited: 0, directory: NOWHERE, cached: NOWHERE }
+            Rewrite { begin: journal.length, inherited: 0, directory: NOWHERE, cached: NOWHERE, put: 0 }
         });
         let end = self.inherited.places.end().min(rewrite.inherited + REPEATED_AT_ONCE as Position);
         self.repeat_inherited(journal, rewrite.inherited..end);
@@ -204,6 +216,9 @@ impl Inodes {
                 }
             }
         }
+        let puts = self.puts.lock().next_after(&mut rewrite.put, REPEATED_AT_ONCE);
+        is_whole &= puts.len() < REPEATED_AT_ONCE;
+        lines.extend(puts.into_iter().map(|(name, put)| Line::Put(name, Some(put))));
         if is_whole {
             lines.extend(journal.searches.iter().map(|(dir, user)| Line::Searched(dir, user.clone())));
         }
@@ -218,7 +233,8 @@ impl Inodes {
     fn shorten(&self, journal: &mut Journal) {
         let inherited = self.inherited.count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
-        let current = journal.directories.len() + journal.searches.count() + inherited + cached;
+        let puts = self.puts.lock().count();
+        let current = journal.directories.len() + journal.searches.count() + inherited + cached + puts;
         let is_due = journal.lines > 2 * current + MOST_IDLE_LINES;
         if (is_due || journal.rewrite.is_some()) && journal.moving == 0 {
             self.rewrite_some(journal);
@@ -278,6 +294,34 @@ impl Inodes {
         let Some(mut journal) = self.lock_journal() else { return };
         let line = journal.searches.add(self.number(dir).0, user);
         journal.write(line.as_slice());
+    }
+
+    /// The state of the put through a temporary file, if that is unfinished.
+    pub(in crate::fuse) fn put(&self, name: PutName) -> Option<Put> {
+        self.puts.lock().get(name)
+    }
+
+    /// Changes the state of a put, before its writer gets the answer.
+    pub(in crate::fuse) fn change_put(&self, name: PutName, change: impl FnOnce(Option<Put>) -> Option<Put>) {
+        let journal = self.lock_journal();
+        let mut puts = self.puts.lock();
+        let before = puts.get(name);
+        let after = change(before);
+        if after == before {
+            return;
+        }
+        puts.set(name, after);
+        drop(puts);
+        if let Some(mut journal) = journal.filter(|journal| !journal.has_ended) {
+            let line = Line::Put(name, after);
+            // This saves most puts a system call.
+            if after.is_none() && before.is_some_and(|put| put.starts_anew) {
+                journal.postpone(&line);
+            } else {
+                journal.write(&[line]);
+            }
+            self.shorten(&mut journal);
+        }
     }
 
     /// Notes a directory whose number the kernel is about to get.

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use super::incarnation::Incarnation;
+use super::unfinished::{Put, PutName};
 use crate::percent::encode;
 use crate::store::User;
 
@@ -56,6 +57,8 @@ pub(super) enum Line<'a> {
     Refused { tid: u32, flags: i32 },
     /// A stand-in has let this user look up a name in the directory.
     Searched(u64, User),
+    /// The state of a put through a temporary file. `None` says that it has ended.
+    Put(PutName, Option<Put>),
 }
 
 /// The numbers of all inodes that the kernel may have, if it lacks the epoch.
@@ -69,6 +72,8 @@ impl fmt::Display for Line<'_> {
         let (kind, number, JournalPlace { parent, word, .. }) = match self {
             Line::Gone(number) => return writeln!(f, "x {number}"),
             Line::Cached(number) => return writeln!(f, "k {number}"),
+            Line::Put(name, Some(put)) => return writeln!(f, "t {name} {}", put.to_number()),
+            Line::Put(name, None) => return writeln!(f, "t {name}"),
             Line::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
             Line::Searched(number, User { uid, groups }) => {
                 let groups: String = groups.iter().map(|gid| format!(" {gid}")).collect();
@@ -89,6 +94,8 @@ impl Line<'_> {
         match (kind, words.next(), words.next()) {
             ("x", None, None) => Some(Line::Gone(number)),
             ("k", None, None) => Some(Line::Cached(number)),
+            ("t", None, None) => Some(Line::Put(number, None)),
+            ("t", Some(word), None) => Some(Line::Put(number, Some(Put::of_number(word.parse().ok()?)?))),
             ("r", Some(flags), None) => {
                 Some(Line::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
             }
@@ -132,8 +139,12 @@ mod tests {
             [at(far, 1, "a b\n%2F"), Line::At(2, file), Line::Moving(7, place(1, "b")), Line::Gone(far)];
         let searches =
             [User::ANYBODY, User { uid: 7, groups: vec![8, 9] }].map(|user| Line::Searched(far, user));
-        for line in
-            lines.into_iter().chain(searches).chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }])
+        let puts = [None, Some(Put::CLOSED.interrupted().reopened())].map(|put| Line::Put(u64::MAX, put));
+        for line in lines
+            .into_iter()
+            .chain(searches)
+            .chain(puts)
+            .chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }])
         {
             let text = line.to_string();
             assert_eq!((text.lines().count(), Line::parse(&text)), (1, Some(line)));

@@ -6,6 +6,7 @@ pub(super) mod journal;
 pub(super) mod lines;
 pub(super) mod places;
 mod searches;
+pub(super) mod unfinished;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -20,6 +21,7 @@ use crate::store::{NOWHERE, NodeId, ROOT, Store};
 use incarnation::{Incarnation, VIRTUAL_BIT, of_an_earlier_daemon};
 use inherited::{InheritedInodes, MakeDirectory};
 use journal::Journal;
+use unfinished::UnfinishedPuts;
 
 /// The numbers of one mount.
 pub(super) struct Inodes {
@@ -33,6 +35,8 @@ pub(super) struct Inodes {
     inherited: InheritedInodes,
     /// What the next daemon inherits; `None` if no other daemon is to take over.
     journal: Option<Mutex<Journal>>,
+    /// Its lock is taken after that of the journal.
+    puts: Mutex<UnfinishedPuts>,
 }
 
 impl Inodes {
@@ -46,6 +50,7 @@ impl Inodes {
             cookies: Incarnation::default(),
             inherited: InheritedInodes::read(store, top, "", None),
             journal: None,
+            puts: Mutex::default(),
         }
     }
 
@@ -68,8 +73,18 @@ impl Inodes {
         let mut journal = Journal::new(file);
         journal.searches = std::mem::take(&mut inherited.searches);
         let journal = Some(Mutex::new(journal));
-        let inodes =
-            Inodes { store: Arc::clone(store), top, incarnation, highest_slot, cookies, inherited, journal };
+        inherited.puts.interrupt_writers();
+        let puts = Mutex::new(std::mem::take(&mut inherited.puts));
+        let inodes = Inodes {
+            store: Arc::clone(store),
+            top,
+            incarnation,
+            highest_slot,
+            cookies,
+            inherited,
+            journal,
+            puts,
+        };
         inodes.begin_journal();
         Ok(inodes)
     }

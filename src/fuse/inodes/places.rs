@@ -11,6 +11,7 @@ use hashbrown::DefaultHashBuilder;
 
 use super::lines::{JournalPlace, Line};
 use super::searches::Searches;
+use super::unfinished::UnfinishedPuts;
 use crate::long_step::{LongStep, Phase};
 
 const LINES_PER_REPORT: usize = 1 << 14;
@@ -57,6 +58,7 @@ pub(super) struct Notes<'a> {
     pub(super) origins: Vec<Position>,
     pub(super) refused_opens: Vec<(u32, i32)>,
     pub(super) searches: Searches,
+    pub(super) puts: UnfinishedPuts,
 }
 
 impl Places {
@@ -104,6 +106,7 @@ impl Places {
             }
             Line::Refused { tid, flags } => notes.refused_opens.push((tid, flags)),
             Line::Searched(number, user) => _ = notes.searches.add(number, user),
+            Line::Put(name, put) => notes.puts.set(name, put),
             Line::Cached(_) => {}
         }
     }

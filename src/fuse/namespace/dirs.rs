@@ -168,6 +168,7 @@ impl Fs {
             self.check_sticky_staged(who, at.dir, &written)?;
         }
         written.iter().for_each(|writing| self.discard(writing));
+        self.note_put_ended(&at);
         self.cache.listing_changed(at.dir);
         Ok(())
     }

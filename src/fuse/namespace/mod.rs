@@ -9,6 +9,7 @@ pub(super) mod entry;
 mod find;
 mod group_directories;
 mod lookup;
+mod lost_parts;
 pub(super) mod readdir;
 mod rename;
 mod retain;

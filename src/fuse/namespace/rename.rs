@@ -117,6 +117,10 @@ impl Fs {
         } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
+        self.refuse_lost_parts(from, own.as_deref())?;
+        if how == RenameHow::Exchange {
+            self.refuse_lost_parts(to, None)?;
+        }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_created()) {
             // The kernel is about to move the old inode's entry.
             self.cache.after_forgetting(self.publish(&overwrite, true)?, || ());
@@ -136,6 +140,9 @@ impl Fs {
             None => self.inodes.move_node(id, to, rename)?,
         }
         self.note_moved_writes(change);
+        if !is_directory {
+            self.note_moved_puts(change);
+        }
         // Another process has published a value under the old name, which the caller's own replaces.
         own.map(|writing| self.publish(&writing, true)).transpose()?;
         self.cache.listing_changed(from.dir);
@@ -191,7 +198,17 @@ impl Fs {
             self.store.retarget(&other.staged.lock(), change.to.dir, &change.to.name)?;
         }
         self.note_moved_writes(change);
+        self.note_moved_puts(change);
         Ok(())
+    }
+
+    fn note_moved_puts(&self, Move { from, to, how }: Move) {
+        if how == RenameHow::Exchange {
+            self.note_put_moved(from)
+        } else {
+            self.note_put_ended(from)
+        }
+        self.note_put_moved(to);
     }
 
     fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {

@@ -10,6 +10,7 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::unfinished::Put;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
@@ -37,9 +38,11 @@ impl Fs {
         }
         if let Some(Err(e)) = handle.edited().map(|id| self.store.closes_edit(id, &handle.file)) {
             log::info!("an edit in place failed at its close: {e}");
+            self.note_put_edited(handle.open.node, Put::interrupted);
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
+            handle.edits.inspect(|id| self.note_put_edited(*id, Put::closed));
             if handle.edits.is_some() && self.always_syncs() {
                 let store = Arc::clone(&self.store);
                 return self
@@ -62,6 +65,7 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
             Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
             Ok((stale, _)) => {
+                fs.note_put_closed(&value, attr.size_bytes);
                 let later = Arc::clone(fs);
                 let answer = move || {
                     later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))

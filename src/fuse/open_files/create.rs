@@ -126,6 +126,7 @@ impl Fs {
             opened.ttl = if self.store.has_ttls() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
         }
         self.writes.list(writing.node);
+        self.note_put_created(at, flags);
         Ok(opened)
     }
 

@@ -14,6 +14,7 @@ use super::table::{Handle, OpenInode};
 use crate::error::{Error, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::unfinished::Put;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::writes::state::{Event, InodeUse, Write};
 use crate::fuse::writes::{EntryName, Flags};
@@ -178,6 +179,9 @@ impl Fs {
             return Err(Error::raced());
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
+        if edits {
+            self.note_put_edited(open.node, Put::reopened);
+        }
         if edits || attr.nlink == 0 {
             // The kernel does not see what is written through a map, and may know a replaced inode by its successor's length.
             self.cache.forget_attributes(open.node);

@@ -148,7 +148,11 @@ pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
 
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.
 pub(crate) fn is_temporary(name: &[u8], flags: Flags) -> bool {
-    flags.writes() && !flags.reads() && name.windows(4).any(|part| part == b".tmp")
+    flags.writes() && !flags.reads() && is_temporary_name(name)
+}
+
+pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
+    name.windows(4).any(|part| part == b".tmp")
 }
 
 /// What an open of a staged file gets.

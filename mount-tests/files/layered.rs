@@ -1,0 +1,131 @@
+//! A put that writes one temporary file in several opens, as UCM does for the layers of a model.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use rustix::process::{Signal, kill_process};
+
+use crate::harness::{Mount, each, each_with, wait_for_end, wait_until};
+use crate::machine::can_hand_over;
+
+const PART_BYTES: usize = 8192;
+
+fn open(m: &Mount, key: &str) -> File {
+    File::options().write(true).create(true).truncate(false).open(m.key(format!("{key}.tmp"))).unwrap()
+}
+
+fn write_layer(m: &Mount, key: &str, layer: u8) {
+    open(m, key).write_all_at(&[layer + 1; PART_BYTES], u64::from(layer) * PART_BYTES as u64).unwrap();
+}
+
+fn append(m: &Mount, key: &str) {
+    let mut file = File::options().append(true).create(true).open(m.key(format!("{key}.tmp"))).unwrap();
+    file.write_all(b"part").unwrap();
+}
+
+fn rename(m: &Mount, key: &str) -> Result<(), ErrorKind> {
+    fs::rename(m.key(format!("{key}.tmp")), m.key(key)).map_err(|e| e.kind())
+}
+
+fn kill_daemon(m: &Mount) {
+    let killed = m.pid();
+    kill_process(killed, Signal::KILL).unwrap();
+    wait_for_end(killed);
+    assert!(wait_until(Duration::from_secs(60), || fs::read(m.mnt.join(".fencefs/status")).is_ok()));
+}
+
+/// Runs puts of several shapes, whose first parts `lose` takes.
+fn check_puts_around(m: &Mount, lose: impl Fn(&Mount)) {
+    write_layer(m, "forwards", 0);
+    write_layer(m, "backwards", 1);
+    append(m, "appended");
+    write_layer(m, "restarted", 0);
+    lose(m);
+    write_layer(m, "forwards", 1);
+    write_layer(m, "backwards", 0);
+    append(m, "appended");
+    for key in ["forwards", "backwards", "appended"] {
+        assert_eq!(rename(m, key), Err(ErrorKind::NotFound), "{key}");
+        assert!(!m.key(key).exists() && !m.key(format!("{key}.tmp")).exists(), "{key}");
+    }
+
+    fs::write(m.key("restarted.tmp"), "whole").unwrap();
+    assert_eq!(rename(m, "restarted"), Ok(()));
+    write_layer(m, "sparse", 3);
+    assert_eq!(rename(m, "sparse"), Ok(()));
+    write_layer(m, "forwards", 0);
+    write_layer(m, "forwards", 1);
+    assert_eq!(rename(m, "forwards"), Ok(()));
+    assert_eq!(fs::read(m.key("forwards")).unwrap(), [[1; PART_BYTES], [2; PART_BYTES]].concat());
+}
+
+#[test]
+fn a_put_that_spans_a_removal_is_not_published() {
+    each(|m| check_puts_around(m, |m| m.control("remove-all tenant=default wait=60s").0.unwrap()));
+}
+
+#[test]
+fn a_put_whose_first_part_was_evicted_is_not_published() {
+    let evict_all = |m: &Mount| {
+        m.wait_for_rest();
+        assert!(wait_until(Duration::from_secs(60), || {
+            m.control("evict to=0").0.unwrap();
+            m.status_number("keys") == 0
+        }));
+        m.wait_for_rest();
+    };
+    each(|m| check_puts_around(m, evict_all));
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_put_whose_first_part_was_lost_in_a_crash_is_not_published() {
+    if can_hand_over() {
+        each_with(
+            |b| b.arg("--supervise").arg("--defer-temp-files").env("FAILPOINTS", "close.overdue=pause"),
+            |m| {
+                check_puts_around(m, |m| {
+                    // These puts make the daemon write its journal anew.
+                    for _ in 0..1500 {
+                        write_layer(m, "other", 0);
+                        rename(m, "other").unwrap();
+                    }
+                    kill_daemon(m);
+                    kill_daemon(m);
+                });
+            },
+        );
+    }
+}
+
+#[test]
+fn a_crash_refuses_only_the_sparse_file_whose_writer_it_interrupted() {
+    if can_hand_over() {
+        each_with(
+            |b| b.arg("--supervise"),
+            |m| {
+                let keys = ["sparse", "interrupted"];
+                for layer in [0, 1] {
+                    keys.iter().for_each(|key| write_layer(m, key, layer));
+                }
+                let unwritten = open(m, "interrupted");
+                kill_daemon(m);
+                drop(unwritten);
+                keys.iter().for_each(|key| write_layer(m, key, 3));
+                assert_eq!(keys.map(|key| rename(m, key)), [Ok(()), Err(ErrorKind::NotFound)]);
+            },
+        );
+    }
+}
+
+#[test]
+fn a_writer_that_unlinks_its_temporary_file_has_lost_nothing() {
+    each(|m| {
+        write_layer(m, "key", 0);
+        fs::remove_file(m.key("key.tmp")).unwrap();
+        write_layer(m, "key", 2);
+        assert_eq!(rename(m, "key"), Ok(()));
+    });
+}

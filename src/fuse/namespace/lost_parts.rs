@@ -1,0 +1,113 @@
+//! Refuses the rename of a temporary file that lacks a part which fencefs has dropped.
+//!
+//! # A put in several opens (docs/reference/writing.md)
+//!
+//! A removal, a crash, a stand-in, an eviction or an expiry can take a file with `.tmp` in its name before its
+//! rename. An open with O_CREAT then makes an empty file. Unless that open has O_TRUNC or O_EXCL, fencefs takes
+//! it for the next part of the same put:
+//!
+//! - If the lost file had been written and closed, or the open has O_APPEND, the rename of the new file fails.
+//! - Otherwise the writer may have started over after an error. The rename fails only if the new file
+//!   has a hole.
+//!
+//! A file with a hole is also refused if a later open of it has ended with a failed close, or with its daemon.
+//!
+//! A refused rename fails with ENOENT and deletes the temporary file, so the next put under that name succeeds.
+//!
+//! The mount remembers the last 65,536 temporary files that no program has renamed or unlinked, by digests of
+//! their paths and only in memory. It keeps them through reloads, take-overs and restarts by its supervisor, but
+//! not through an unmount.
+
+use std::fs::File;
+
+use crate::at_once::may_block;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Fs;
+use crate::fuse::inodes::unfinished::{Loss, Put, PutName};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::{EntryName, Flags, rules};
+use crate::os::{self, Hole};
+use crate::store::NodeId;
+
+impl Fs {
+    /// `None` unless the name is that of a temporary file.
+    fn put_name(&self, at: &EntryName) -> Option<PutName> {
+        let digest = rules::is_temporary_name(&at.name).then(|| self.store.digest_at(at.dir, &at.name))?;
+        digest.ok().map(|digest| digest.low())
+    }
+
+    fn change_put(&self, at: &EntryName, change: impl FnOnce(Option<Put>) -> Option<Put>) {
+        if let Some(name) = self.put_name(at) {
+            self.inodes.change_put(name, change);
+        }
+    }
+
+    /// Notes that an open has made a new file.
+    pub(in crate::fuse) fn note_put_created(&self, at: &EntryName, flags: Flags) {
+        self.change_put(at, |before| Some(Put::created(before, flags.0)));
+    }
+
+    /// Notes that a close is about to succeed. An overwrite has replaced whatever the file lacked.
+    pub(in crate::fuse) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
+        let change = match (size_bytes, writing.is_created()) {
+            (0, true) => Put::left,
+            (_, true) => Put::closed,
+            (_, false) => |_| Put::CLOSED,
+        };
+        self.change_put(&writing.place(), |put| put.map(change));
+    }
+
+    /// Notes an open or a close of a published file that is edited in place.
+    pub(in crate::fuse) fn note_put_edited(&self, id: NodeId, change: fn(Put) -> Put) {
+        if let Ok((dir, name)) = self.store.place(id) {
+            self.change_put(&EntryName::new(dir, name), |put| put.map(change));
+        }
+    }
+
+    /// Notes that a rename has given a file this name.
+    pub(super) fn note_put_moved(&self, to: &EntryName) {
+        self.change_put(to, |_| Some(Put::CLOSED));
+    }
+
+    /// Notes that a program has renamed or unlinked the file of this name.
+    pub(super) fn note_put_ended(&self, at: &EntryName) {
+        self.change_put(at, |_| None);
+    }
+
+    /// Deletes the file of a locked name and fails, if it lacks a part. `own` is the staged value that the rename would publish.
+    pub(super) fn refuse_lost_parts(&self, at: &EntryName, own: Option<&PendingWrite>) -> Result<()> {
+        let loss = self.put_name(at).and_then(|name| self.inodes.put(name)).unwrap_or_default().loss;
+        if loss == Loss::None || own.is_some_and(|own| !own.is_created()) {
+            return Ok(());
+        }
+        may_block("a temporary file that may lack a part")?;
+        let published = self.store.child(at.dir, &at.name);
+        let Some(id) = own.map(|own| own.node).or(published) else { return Ok(()) };
+        let lacks_part = match own {
+            _ if self.store.is_directory(id) => false,
+            _ if loss == Loss::Certain => true,
+            Some(own) => has_hole(&own.file)?,
+            None => {
+                self.store.open_without_hit(id, None)?.map_or(Ok(false), |value| has_hole(&value.file))?
+            }
+        };
+        if !lacks_part {
+            return Ok(());
+        }
+        if published.is_some() {
+            self.store.unlink(at.dir, &at.name)?;
+        }
+        self.writes.at(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
+        self.note_put_ended(at);
+        self.cache.listing_changed(at.dir);
+        self.cache.forget_entry(at.dir, at.name.clone(), id);
+        let why = "a temporary file was not renamed, since an earlier part of it was dropped";
+        log::info!("{why}");
+        Err(Error::new(Kind::NotFound, why))
+    }
+}
+
+fn has_hole(file: &File) -> Result<bool> {
+    let size_bytes = os::stat(file)?.size_bytes;
+    Ok(size_bytes > 0 && os::seek_hole(file, Hole::Hole, 0)? < size_bytes)
+}
