@@ -15,7 +15,8 @@ mod owners;
 /// `os/idmap.rs`: three ioctls of a namespace, listmount and statmount. `os/memory.rs`: malloc_trim and mallopt.
 /// `cli/bench/calls.rs`: the result of close, and a mapped file. `os/lending.rs`: clone and mount_setattr.
 /// `os/quota.rs`: quotactl_fd, and an ioctl of btrfs. `os/direct.rs`: mincore.
-const UNSAFE_ALLOWED: [&str; 12] = [
+/// `os/speculation.rs`: the ioctls FIEMAP and FSGETXATTR.
+const UNSAFE_ALLOWED: [&str; 13] = [
     "cli/bench/calls.rs",
     "os/memory.rs",
     "os/device.rs",
@@ -26,6 +27,7 @@ const UNSAFE_ALLOWED: [&str; 12] = [
     "os/handle.rs",
     "os/idmap.rs",
     "os/quota.rs",
+    "os/speculation.rs",
     "os/waited.rs",
     "os/write_out.rs",
 ];

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use super::failed::failed;
 use super::owner::{as_owner, with_true_modes};
 use super::privileges::is_root;
+use super::speculation;
 use crate::error::{Error, Result};
 
 /// How long a file that lacks blocks is waited for: in ever longer pauses, from the first to the last.
@@ -17,6 +18,8 @@ const FIRST_PAUSE: Duration = Duration::from_micros(10);
 const LAST_PAUSE: Duration = Duration::from_millis(20);
 /// The magic number of ext2, ext3 and ext4.
 const EXT4: u64 = 0xEF53;
+/// The usual size of a block of XFS.
+const BLOCK_BYTES: u64 = 4096;
 
 /// A moment: seconds since the epoch (may be negative) and nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -160,7 +163,29 @@ pub enum SetTime {
 /// Attributes of an open file, asked once: it may be told to have fewer blocks than a moment before and after.
 pub fn stat_unsettled(fd: impl AsFd) -> Result<Attr> {
     call!("stat");
+    fstat(&fd).and_then(|attr| without_speculation(&fd, attr))
+}
+
+fn fstat(fd: impl AsFd) -> Result<Attr> {
     with_true_modes(|| rustix::fs::fstat(&fd)).map(Attr::from).map_err(|e| failed("cannot stat", &fd, e))
+}
+
+/// Takes the blocks that nobody asked for out of a file's attributes (`speculation.rs`).
+fn without_speculation(fd: impl AsFd, attr: Attr) -> Result<Attr> {
+    let content_bytes = attr.size_bytes.next_multiple_of(BLOCK_BYTES);
+    // One more block may hold the file's extended attributes.
+    let has_excess = attr.is_file() && attr.allocated_bytes() > content_bytes + BLOCK_BYTES;
+    if !has_excess || !speculation::is_speculative(fd.as_fd()) {
+        return Ok(attr);
+    }
+    let Some(excess_bytes) = speculation::allocated_bytes_from(fd.as_fd(), content_bytes) else {
+        return Ok(attr);
+    };
+    // If the file has grown or lost its excess meanwhile, only the blocks of its content are certain.
+    let has_changed = fstat(&fd)?.blocks != attr.blocks;
+    let blocks =
+        if has_changed { content_bytes / 512 } else { attr.blocks.saturating_sub(excess_bytes / 512) };
+    Ok(Attr { blocks, ..attr })
 }
 
 /// When a file was made, which nobody can set; where the filesystem does not know, when anything of it last changed.
@@ -171,7 +196,7 @@ pub fn born(fd: impl AsFd) -> Result<Timespec> {
 /// [`stat`] and [`born`] in one system call.
 pub(crate) fn stat_and_born(fd: impl AsFd) -> Result<(Attr, Timespec)> {
     let (attr, born) = statx(&fd)?;
-    Ok((if lacks_blocks(&fd, &attr) { stat(&fd)? } else { attr }, born))
+    Ok((if lacks_blocks(&fd, &attr) { stat(&fd)? } else { without_speculation(&fd, attr)? }, born))
 }
 
 fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
@@ -197,7 +222,7 @@ fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
     Ok((attr, if has_birth { time(found.stx_btime) } else { attr.ctime }))
 }
 
-/// Attributes of an open file.
+/// Attributes of an open file. Its blocks leave out those that XFS has allocated ahead of a growing file.
 pub fn stat(fd: impl AsFd) -> Result<Attr> {
     let ask = || stat_unsettled(&fd);
     let mut attr = ask()?;
@@ -218,8 +243,12 @@ fn lacks_blocks(fd: impl AsFd, attr: &Attr) -> bool {
         // A short file may be inline in its inode, which ext4 reports as some sectors.
         && (attr.size_bytes > 4096 || attr.blocks == 0)
         && attr.allocated_bytes() < attr.size_bytes
-        && rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type as u64 == EXT4)
+        && is_ext4(&fd)
         && has_no_hole(&fd, attr.size_bytes).unwrap_or(false)
+}
+
+pub(crate) fn is_ext4(fd: impl AsFd) -> bool {
+    rustix::fs::fstatfs(fd).is_ok_and(|fs| fs.f_type as u64 == EXT4)
 }
 
 /// Whether a file of this length has a hole, or blocks that are allocated and unwritten.

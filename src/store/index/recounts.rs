@@ -1,6 +1,7 @@
 //! Schedules recounts: measuring a value's blocks again. XFS allocates blocks ahead of a growing file, and frees the
-//! excess without notice, at the last close or minutes later. Without recounts, usage would stay too high. A record
-//! is also measured again if an error has kept the store from counting a change of it.
+//! excess without notice, at the last close or minutes later. `os::stat` leaves those blocks out, but cannot tell them
+//! from the writer's own in a file that has had a fallocate(2). A record is also measured again if an error has kept
+//! the store from counting a change of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
