@@ -110,3 +110,15 @@ fn a_removal_on_a_full_disk_outlives_its_daemon() {
         });
     }
 }
+
+/// The quarantine's directory needs a second block, and the removal has no record whose deletion would free one.
+#[test]
+fn foreign_files_reach_the_quarantine_of_a_full_ext4() {
+    on_full_disk(
+        "mkdir $W/mnt/a; : > $W/mnt/a/key; $F pin $W/mnt/a/key
+         shard=$(dirname $(find $S/data/t/a -type f)); touch $shard/foreign{1..150}
+         fill
+         $F remove-all $W/mnt --global --timeout 20s
+         gone a; [ $(ls $S/data/.quarantine | wc -l) = 150 ]",
+    );
+}

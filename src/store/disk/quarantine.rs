@@ -14,7 +14,7 @@ impl Disk {
         Ok(self.quarantine.entries()?.len() >= limits::QUARANTINED_RECORDS)
     }
 
-    /// Moves an entry of `dir` to the quarantine. On a full XFS or btrfs, the quarantine grows into the spare blocks.
+    /// Moves an entry of `dir` to the quarantine. On a full disk, the quarantine grows into the spare blocks.
     pub(in crate::store) fn move_to_quarantine(
         &self,
         dir: &Dir,
@@ -22,6 +22,6 @@ impl Disk {
         new_name: &str,
         how: RenameHow,
     ) -> Result<()> {
-        self.spare().retry(|| dir.rename(name, &self.quarantine, new_name, how))
+        self.spare().retry_for_quarantine(|| dir.rename(name, &self.quarantine, new_name, how))
     }
 }

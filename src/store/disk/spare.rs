@@ -1,9 +1,9 @@
-//! Spare blocks, so that a full XFS or btrfs blocks neither a start nor an operation that frees space.
+//! Spare blocks, so that a full disk blocks neither a start nor an operation that frees space.
 //!
 //! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. btrfs needs a
 //! new block for every write, even one that deletes a value from a legacy bucket (a file of many values). So the
 //! file `STORE/spare` occupies a few blocks, which are released for one such operation and allocated again right
-//! after it. On other filesystems the file is not created.
+//! after it. ext4 needs them only when the quarantine's directory grows. On other filesystems the file is not created.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -15,6 +15,8 @@ use crate::sync::Mutex;
 
 /// The size of the spare file: several times the most that XFS reserves for one operation (creating a file).
 const SPARE_BYTES: u64 = 2 << 20;
+/// Its size on ext4, which is enough for the directory of a full quarantine.
+const QUARANTINE_BYTES: u64 = 128 << 10;
 
 /// The spare blocks of one store.
 #[derive(Debug, Default, Clone)]
@@ -31,13 +33,15 @@ struct State {
     users: usize,
     /// The spare file has all its blocks allocated.
     is_complete: bool,
+    is_only_for_quarantine: bool,
 }
 
 impl Spare {
     /// Opens or creates the spare file, if the filesystem needs one. If the disk is too full for that, there
     /// are no spare blocks.
     pub(in crate::store) fn open(root: &Dir) -> Result<Spare> {
-        if !os::needs_spare_blocks(root) {
+        let is_only_for_quarantine = os::is_ext4(root);
+        if !os::needs_spare_blocks(root) && !is_only_for_quarantine {
             return Ok(Spare::default());
         }
         let file = match root.open_file(layout::SPARE, true)? {
@@ -47,21 +51,38 @@ impl Spare {
                 created => created?,
             },
         };
-        let spare = Spare(Some(Arc::new(Mutex::new(State { file, users: 0, is_complete: false }))));
+        let state = State { file, users: 0, is_complete: false, is_only_for_quarantine };
+        let spare = Spare(Some(Arc::new(Mutex::new(state))));
         spare.refill();
         Ok(spare)
     }
 
     /// Runs an operation that frees space or needs none. If the operation fails because the disk is full, releases
     /// the spare blocks and runs it again.
-    pub(in crate::store) fn retry<T>(&self, mut run: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(in crate::store) fn retry<T>(&self, run: impl FnMut() -> Result<T>) -> Result<T> {
+        self.retry_if(|state| !state.is_only_for_quarantine, run)
+    }
+
+    /// [`Spare::retry`] for a rename into the quarantine.
+    pub(super) fn retry_for_quarantine(&self, run: impl FnMut() -> Result<()>) -> Result<()> {
+        self.retry_if(|_| true, run)
+    }
+
+    fn retry_if<T>(&self, may_release: fn(&State) -> bool, mut run: impl FnMut() -> Result<T>) -> Result<T> {
         let first = run();
         let is_full = first.as_ref().is_err_and(|e| e.is_full_disk());
         let Some(shared) = self.0.as_ref().filter(|_| is_full) else { return first };
         {
             let mut state = shared.lock();
+            if !may_release(&state) {
+                return first;
+            }
             state.is_complete = false;
             os::truncate(&state.file, 0)?;
+            if state.is_only_for_quarantine {
+                // ext4 reuses freed blocks only once its journal has committed.
+                os::sync_file(&state.file)?;
+            }
             state.users += 1;
         }
         let second = run();
@@ -74,7 +95,8 @@ impl Spare {
     pub(in crate::store) fn refill(&self) {
         let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
         if state.users == 0 && !state.is_complete {
-            state.is_complete = os::hold_blocks(&state.file, SPARE_BYTES);
+            let bytes = if state.is_only_for_quarantine { QUARANTINE_BYTES } else { SPARE_BYTES };
+            state.is_complete = os::hold_blocks(&state.file, bytes);
         }
     }
 }
