@@ -422,10 +422,10 @@ pub mod limits {
     pub const OTHERS_TIME: u32 = 3;
     /// How long all of them but one wait to see that nobody uses the store.
     pub const MAKE_WAY: Duration = Duration::from_millis(20);
-    /// How long a writer pauses when values that are being published or released have the room of a limit.
-    pub(crate) const PUBLICATION_PAUSE: Duration = Duration::from_millis(1);
-    /// How often it does so before its own publication fails.
-    pub(crate) const PUBLICATION_PAUSES: u32 = 2000;
+    /// How long a put waits for room that is about to come, while it comes no closer to it.
+    pub(crate) const ROOM_WAIT: Duration = Duration::from_secs(2);
+    /// How long an evictor waits for the deletion of other evictors' victims.
+    pub(crate) const VICTIM_WAIT: Duration = Duration::from_secs(30);
     /// More than a filesystem's clock goes on at once.
     pub const CLOCK_STEP: Duration = Duration::from_millis(20);
     /// Of so many groups of a tenant's records one may have changed since its shards were looked through, for its removal to list.

@@ -44,10 +44,10 @@ thread_local! {
     static AT_CALLS: std::cell::Cell<Option<AtCalls>> = const { std::cell::Cell::new(None) };
 }
 
-/// From now on this thread's calls of the disk are told to `at_calls`, until the next time.
+/// From now on this thread's calls of the disk are told to `at_calls`, until the next time. Returns the previous one.
 #[cfg(all(test, feature = "failpoints"))]
-pub(crate) fn at_calls(at_calls: Option<AtCalls>) {
-    AT_CALLS.set(at_calls);
+pub(crate) fn at_calls(at_calls: Option<AtCalls>) -> Option<AtCalls> {
+    AT_CALLS.replace(at_calls)
 }
 
 #[cfg(feature = "failpoints")]

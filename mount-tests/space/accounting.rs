@@ -67,3 +67,36 @@ fn a_declared_quota_applies_once_the_retentions_have_ended() {
     retain(m.key("k"), "0");
     assert!(wait_until(Duration::from_secs(60), || quota() == Some(1 << 20)), "{}", m.status());
 }
+
+#[test]
+fn nothing_is_evicted_or_refused_for_blocks_that_xfs_allocates_ahead() {
+    on_image(
+        "mkfs.xfs",
+        "for tenant in half empty; do mkdir $W/mnt/$tenant; $F quota $W/mnt --tenant $tenant 25MiB; done
+         for n in $(seq 14); do head -c 1M /dev/zero > $W/mnt/half/$n; done
+         dd if=/dev/zero of=$W/mnt/half/new bs=1M count=9 status=none
+         dd if=/dev/zero of=$W/mnt/empty/new bs=1M count=18 status=none
+         at_rest $W/mnt; test $(used evicted_keys) = 0; test $(used keys) = 16",
+    );
+}
+
+/// The values are only allocated, so the disk's image stays small.
+#[test]
+fn an_allocation_waits_for_the_blocks_that_xfs_and_btrfs_free_late() {
+    for mkfs in ["mkfs.xfs", "mkfs.btrfs"] {
+        if !has_program(mkfs) {
+            return eprintln!("skipped: needs {mkfs}");
+        }
+        modes_of("100GiB", |m, options| {
+            let script = "fallocate -l 20G $W/disk/other
+                 python3 - $D <<'PY'
+import os, sys
+for number in range(30):
+    with open(f'{sys.argv[1]}/{number}', 'wb') as file:
+        os.posix_fallocate(file.fileno(), 0, 4 << 30)
+PY
+                 used last_error | no_match 'another program'";
+            on_filesystem(m, "40G", &format!("{mkfs} -q -K"), options, script);
+        });
+    }
+}

@@ -22,4 +22,9 @@ impl Allocation {
         let behind = has.saturating_sub(attr.size_bytes);
         has.saturating_add(self.length).min(end.saturating_add(behind)).max(has)
     }
+
+    /// An upper bound on the bytes that this fallocate call adds to the file described by `attr`.
+    pub(in crate::store) fn adds(&self, attr: &Attr) -> u64 {
+        self.leaves(attr) - attr.allocated_bytes()
+    }
 }

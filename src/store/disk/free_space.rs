@@ -2,12 +2,15 @@
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Disk;
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::os::{self, FsSpace};
+
+/// XFS frees a deleted file on a worker thread, which starts after one tick of at most 10 ms.
+const FREEING_PAUSE: Duration = Duration::from_millis(15);
 
 impl Disk {
     pub(in crate::store) fn set_min_free_bytes(&self, bytes: u64) {
@@ -33,15 +36,61 @@ impl Disk {
         space.total_inodes > 0 && space.available_inodes <= self.min_free_inodes(&space)
     }
 
-    /// Notes that a record was evicted. Some filesystems (btrfs) need a sync before its blocks show up as free.
-    pub(in crate::store) fn note_evicted(&self) {
-        self.late_space.note_evicted();
+    /// Notes that a record of `bytes` was evicted. On XFS and btrfs, its blocks show up as free only later.
+    pub(in crate::store) fn note_evicted(&self, bytes: u64) {
+        if self.is_xfs || self.has_subvolumes {
+            self.late_space.note_evicted(bytes, Instant::now());
+        }
+    }
+
+    /// The most evicted bytes that the free space may still lack.
+    pub(in crate::store) fn coming_bytes(&self) -> u64 {
+        self.late_space.coming_bytes(Instant::now())
+    }
+
+    /// On XFS, waits until evicted records have usually been freed. The kernel gives no notice of that.
+    pub(in crate::store) fn let_xfs_free_blocks(&self) {
+        if self.is_xfs {
+            std::thread::sleep(FREEING_PAUSE);
+        }
+    }
+
+    /// Gives the filesystem the time to free the blocks of evicted records.
+    pub(in crate::store) fn await_freed_blocks(&self) {
+        self.let_xfs_free_blocks();
+        if self.has_subvolumes
+            && let Err(e) = self.late_space.reclaim(Instant::now, || self.data.sync_filesystem())
+        {
+            log::debug!("cannot sync the store to free the space of evicted keys: {e}");
+        }
+    }
+
+    /// Pauses for evicted bytes that are still coming, unless `deadline` has passed. Returns whether it did.
+    pub(in crate::store) fn pause_for_coming_bytes(&self, deadline: Instant) -> Result<bool> {
+        if self.coming_bytes() == 0 || Instant::now() >= deadline {
+            return Ok(false);
+        }
+        crate::at_once::may_block("evicted blocks")?;
+        std::thread::sleep(FREEING_PAUSE);
+        Ok(true)
+    }
+
+    /// Brings the free space up to date after the filesystem has refused an allocation. btrfs shows neither recent
+    /// allocations nor recent deletions until it has synced. Returns `false` if the free space was exact.
+    pub(in crate::store) fn settle_free_space(&self) -> Result<bool> {
+        if !self.is_xfs && !self.has_subvolumes {
+            return Ok(false);
+        }
+        crate::at_once::may_block("a sync")?;
+        self.note_evicted(0);
+        self.await_freed_blocks();
+        Ok(true)
     }
 
     /// Truncates a file and measures the free space, which makes a full btrfs release the blocks.
     pub(in crate::store) fn free_blocks_of(&self, file: &File) -> Result<()> {
         os::truncate(file, 0)?;
-        self.note_evicted();
+        self.note_evicted(0);
         self.space().map(drop)
     }
 
@@ -80,8 +129,7 @@ impl Disk {
     pub(in crate::store) fn space_with_margin(&self, margin: u64) -> Result<FsSpace> {
         let sample = || self.usable_space().inspect(|space| self.headroom.note(space));
         let space = sample()?;
-        if space.available_bytes >= free_floor(&space).saturating_add(margin) || !os::frees_late(self.data())
-        {
+        if space.available_bytes >= free_floor(&space).saturating_add(margin) || !self.has_subvolumes {
             return Ok(space);
         }
         crate::at_once::may_block("a sync")?;

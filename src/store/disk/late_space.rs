@@ -1,13 +1,24 @@
-//! Reclaims the space of deleted files on btrfs, which frees it only with its next transaction, up to half a
-//! minute later. Until then the disk seems as full as before, and eviction by free space would evict
-//! everything.
+//! Follows the space of evicted values that the filesystem frees late.
+//!
+//! btrfs frees it only with its next transaction, up to half a minute later. Until then the disk seems as full as
+//! before, and eviction by free space would evict everything. XFS frees it in the background, within moments.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::config::limits;
 use crate::error::Result;
 use crate::sync::Mutex;
+
+/// An evicted value's space counts as coming for this time at least, and for twice as long at most.
+const COMING_FOR: Duration = Duration::from_millis(500);
+
+/// The bytes that were evicted in one period of [`COMING_FOR`].
+#[derive(Debug, Clone, Copy)]
+struct Period {
+    begun: Instant,
+    bytes: u64,
+}
 
 /// Tracks when the filesystem needs a sync to free the space of deleted files.
 #[derive(Debug, Default)]
@@ -15,11 +26,24 @@ pub(in crate::store) struct LateSpace {
     /// A value was evicted since the last sync.
     evicted: AtomicBool,
     synced_at: Mutex<Option<Instant>>,
+    /// The last two periods with evictions, the newer first.
+    periods: Mutex<[Option<Period>; 2]>,
 }
 
 impl LateSpace {
-    pub(super) fn note_evicted(&self) {
+    pub(super) fn note_evicted(&self, bytes: u64, now: Instant) {
         self.evicted.store(true, Ordering::Relaxed);
+        let mut periods = self.periods.lock();
+        match &mut periods[0] {
+            Some(period) if now < period.begun + COMING_FOR => period.bytes += bytes,
+            _ => *periods = [Some(Period { begun: now, bytes }), periods[0]],
+        }
+    }
+
+    /// The bytes that were evicted so recently that the filesystem may not have freed them yet.
+    pub(super) fn coming_bytes(&self, now: Instant) -> u64 {
+        let periods = *self.periods.lock();
+        periods.iter().flatten().filter(|it| now < it.begun + 2 * COMING_FOR).map(|it| it.bytes).sum()
     }
 
     /// Calls `sync` to free the space of deleted files, if a value was evicted since the last sync or that sync is
@@ -59,9 +83,19 @@ mod tests {
         };
         let twice = |now| [syncs(now), syncs(now)];
         assert_eq!(twice(begin), [true, false]);
-        space.note_evicted();
+        space.note_evicted(1, begin);
         assert_eq!(twice(begin), [true, false]);
         assert_eq!(twice(begin + limits::LATE_SPACE_PAUSE / 2), [false, false]);
         assert_eq!(twice(begin + limits::LATE_SPACE_PAUSE), [true, false]);
+    }
+
+    #[test]
+    fn evicted_bytes_count_as_coming_for_a_moment() {
+        let space = LateSpace::default();
+        let begin = Instant::now();
+        for (periods, bytes) in [(0, 1), (0, 2), (1, 4), (2, 8)] {
+            space.note_evicted(bytes, begin + periods * COMING_FOR);
+        }
+        assert_eq!([2, 3, 4].map(|periods| space.coming_bytes(begin + periods * COMING_FOR)), [12, 8, 0]);
     }
 }

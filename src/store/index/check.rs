@@ -5,6 +5,7 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 use super::audit::{Sum, Sums};
 use super::tenant_entry::{TenantEntry, Usage};
@@ -75,11 +76,9 @@ impl Guard<'_> {
         }
     }
 
-    /// Releases the lock until `signal` is notified.
-    pub(in crate::store) fn wait(guard: &mut Self, signal: &Condvar) {
-        if let Some(index) = &mut guard.index {
-            signal.wait(index);
-        }
+    /// Releases the lock until `signal` is notified, or until `deadline`. Returns whether it was notified.
+    pub(in crate::store) fn wait_until(guard: &mut Self, signal: &Condvar, deadline: Instant) -> bool {
+        guard.index.as_mut().is_some_and(|index| !signal.wait_until(index, deadline).timed_out())
     }
 
     /// Checks the index if it changed and a check is due. Takes no `self`, so that it cannot shadow a method

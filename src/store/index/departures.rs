@@ -1,53 +1,30 @@
-//! The victims that are being deleted, and the room that waiting puts want.
+//! The victims that are being deleted.
 //!
 //! A victim counts as usage until its record is deleted. Meanwhile no other evictor chooses it, and all evictors
 //! count on its room.
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 
 use super::tenant_entry::Usage;
+use super::waiting::Place;
 use super::{Index, NodeId};
 
 #[derive(Default)]
 pub(in crate::store) struct Departures {
-    pub(in crate::store) victims: HashSet<NodeId>,
-    /// What the puts that are evicting will add, by tenant.
-    wanted: HashMap<u32, Usage>,
-}
-
-impl Departures {
-    pub(in crate::store) fn add_wanted(&mut self, tenant: u32, adds: Usage) {
-        self.wanted.entry(tenant).or_default().add(adds);
-    }
-
-    pub(in crate::store) fn remove_wanted(&mut self, tenant: u32, adds: Usage) {
-        let wanted = self.wanted.entry(tenant).or_default();
-        wanted.subtract(adds);
-        if *wanted == Usage::default() {
-            self.wanted.remove(&tenant);
-        }
-    }
-
-    /// What the evicting puts of a tenant will add, or for `None` those of the store.
-    pub(in crate::store) fn wanted(&self, tenant: Option<u32>) -> Usage {
-        let mut sum = Usage::default();
-        for (_, wanted) in self.wanted.iter().filter(|(number, _)| tenant.is_none_or(|it| it == **number)) {
-            sum.add(*wanted);
-        }
-        sum
-    }
+    /// Each victim, with its evictor's place among the waiting puts.
+    pub(in crate::store) victims: HashMap<NodeId, Place>,
 }
 
 impl Index {
     pub(in crate::store) fn is_leaving(&self, id: NodeId) -> bool {
-        self.departures.victims.contains(&id)
+        self.departures.victims.contains_key(&id)
     }
 
     /// The victims of a tenant, or for `None` of the store, that still count as usage.
     pub(in crate::store) fn leaving_keys(&self, tenant: Option<u32>) -> impl Iterator<Item = NodeId> {
         let counts =
             move |id: &NodeId| self.linked(*id).is_ok_and(|node| tenant.is_none_or(|it| it == node.tenant));
-        self.departures.victims.iter().copied().filter(counts)
+        self.departures.victims.keys().copied().filter(counts)
     }
 
     /// The usage of [`Index::leaving_keys`].
@@ -57,5 +34,15 @@ impl Index {
             sum.add(Usage { bytes: self.at(id.slot()).blocks * 512, keys: 1 });
         }
         sum
+    }
+
+    /// Gives a victim's room to the put that has chosen it. Call it under the same hold of the lock as the victim's
+    /// unlink, so that no other put sees the room as free.
+    pub(in crate::store) fn give_room_to_evictor(&mut self, id: NodeId) {
+        let Some(&place) = self.departures.victims.get(&id) else { return };
+        let Ok(node) = self.linked(id) else { return };
+        let tenant = node.tenant;
+        let freed = Usage { bytes: node.blocks * 512, keys: 1 };
+        self.waiting.note_freed(place, tenant, freed);
     }
 }

@@ -32,6 +32,7 @@ pub mod tenant_entry;
 mod tenant_numbers;
 mod vacancies;
 pub mod victims;
+pub(super) mod waiting;
 
 use std::hash::BuildHasher;
 
@@ -85,6 +86,7 @@ pub struct Index {
     pub order: Order,
     /// The evictions that are under way.
     pub(super) departures: departures::Departures,
+    pub(super) waiting: waiting::WaitingPuts,
     /// Directory counts by tenant number, for the tenants that have directories.
     pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that have a time to live.
@@ -151,6 +153,7 @@ impl Index {
             held_bytes: 0,
             order,
             departures: Default::default(),
+            waiting: Default::default(),
             directories: HashMap::new(),
             deadlines: Deadlines::default(),
             retentions: Default::default(),

@@ -72,6 +72,7 @@ impl Index {
             *holders -= 1;
             if *holders == 0 {
                 self.held.remove(&id);
+                self.waiting.wake(None);
             }
         }
     }
@@ -134,12 +135,13 @@ impl Index {
         reserve > 0 && self.promised_to(number).saturating_add(bytes) <= reserve
     }
 
-    /// Changes a tenant's entry, and updates the store's `held_bytes`.
+    /// Changes a tenant's entry, updates the store's `held_bytes`, and wakes the puts that may now have room.
     pub(in crate::store) fn change_tenant(&mut self, number: u32, change: impl FnOnce(&mut TenantEntry)) {
         if let Some(tenant) = self.tenants.get_mut(number as usize) {
             self.held_bytes -= tenant.held_bytes();
             change(tenant);
             self.held_bytes += tenant.held_bytes();
+            self.waiting.wake(Some(number));
         }
     }
 
@@ -174,7 +176,8 @@ impl Index {
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;
         let mut chosen_bytes = BytesByTenant::new();
-        let chosen = except.chosen.iter().filter(|id| !self.is_leaving(**id)).chain(&self.departures.victims);
+        let chosen =
+            except.chosen.iter().filter(|id| !self.is_leaving(**id)).chain(self.departures.victims.keys());
         for node in chosen.filter_map(|id| self.linked(*id).ok()) {
             *chosen_bytes.entry(node.tenant).or_default() += node.blocks * 512;
         }

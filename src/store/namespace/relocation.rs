@@ -19,19 +19,20 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::Plan;
 use crate::store::record_file::RecordPath;
 use crate::store::removal::ownership::EpochDir;
+use crate::store::threads::turn::Turn;
 
 impl Store {
     /// Moves up to `most` records of a tenant's pending directory rename, and ends the rename once all have
     /// moved.
-    pub(in crate::store) fn relocate_records(
-        &self,
-        tenant_epoch: &TenantEpoch,
-        mut most: usize,
-    ) -> Result<()> {
+    pub(in crate::store) fn relocate_records(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<()> {
+        self.relocate_in_turn(tenant_epoch, most, Turn::endless())
+    }
+
+    fn relocate_in_turn(&self, tenant_epoch: &TenantEpoch, mut most: usize, turn: Turn) -> Result<()> {
         may_block("moving the records of a renamed directory")?;
         loop {
-            let followed = self.relocate_some(tenant_epoch, most)?;
-            most -= followed;
+            let followed = self.relocate_some(tenant_epoch, most, turn)?;
+            most = if turn.is_over() { 0 } else { most - followed };
             // Stop only after a pass that moved no record. A pass that did move some may have missed others, if another
             // thread began the rename's next step meanwhile.
             if !self.records().end_move(tenant_epoch)? && followed == 0 {
@@ -42,9 +43,9 @@ impl Store {
 
     /// Moves up to `most` records in the current step (move) of a directory rename, and returns how many. If one
     /// record fails, the others are still moved and the first error is returned.
-    fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<usize> {
+    fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) -> Result<usize> {
         let (mut behind, mut failed, mut count) = (None, None, 0);
-        while count < most {
+        while count < most && (count == 0 || !turn.is_over()) {
             let Some((digest, key, kind)) = tenant_epoch.relocation.next(behind) else { break };
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             let place = RecordPath::new(tenant_epoch, key, kind);
@@ -60,8 +61,8 @@ impl Store {
 
     /// Moves up to `most` records of a pending directory rename, and wakes the keeper for the rest. Errors
     /// are only logged.
-    pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize) {
-        match self.relocate_records(tenant_epoch, most) {
+    pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) {
+        match self.relocate_in_turn(tenant_epoch, most, turn) {
             Ok(()) if tenant_epoch.relocation.is_under_way() => self.capacity().wake_keeper(),
             Ok(()) => {}
             Err(e) => log::info!(
@@ -72,13 +73,13 @@ impl Store {
     }
 
     /// Runs [`Store::advance_relocation`] for every tenant that has a pending directory rename.
-    pub(in crate::store) fn advance_relocations(&self, most: usize) {
+    pub(in crate::store) fn advance_relocations(&self, most: usize, turn: Turn) {
         let tenant_epochs: Vec<_> = {
             let index = self.index.lock();
             let moving = index.tenants.iter().filter(|t| t.home.relocation.is_under_way());
             moving.map(|t| Arc::clone(&t.home)).collect()
         };
-        tenant_epochs.iter().for_each(|tenant_epoch| self.advance_relocation(tenant_epoch, most));
+        tenant_epochs.iter().for_each(|tenant_epoch| self.advance_relocation(tenant_epoch, most, turn));
     }
 
     /// Resumes the directory renames that the last daemon left unfinished. Called before a start scans the

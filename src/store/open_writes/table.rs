@@ -222,7 +222,7 @@ impl Writes {
     /// The values that are being edited in place.
     pub(in crate::store) fn edited(&self) -> Vec<Edit> {
         let now = Instant::now();
-        let is_recent = |at| now < at + limits::PUBLICATION_PAUSE * limits::PUBLICATION_PAUSES;
+        let is_recent = |at| now < at + limits::ROOM_WAIT;
         let written = self.written.lock();
         written
             .edited

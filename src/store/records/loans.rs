@@ -5,11 +5,23 @@ use super::Records;
 use crate::key::{RecordKind, Tenant};
 use crate::store::index::loans::Loan;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
+use crate::store::threads::turn::Turn;
 
 impl Records<'_> {
     /// Asks about up to `most` of the records that were deleted last, and counts those that are held.
     pub(in crate::store) fn probe_deleted(&self, most: usize) {
         self.probe(most, false);
+    }
+
+    /// [`Records::probe_deleted`] for as many records as the turn allows. Returns whether some are left.
+    pub(in crate::store) fn probe_deleted_in_turn(&self, turn: Turn) -> bool {
+        while self.index.lock().loans.deleted.len() > 0 {
+            self.probe_deleted(1);
+            if turn.is_over() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Asks about the records of removals, until it meets one that is still in the trash.

@@ -24,6 +24,7 @@ use crate::store::report::events::Events;
 use crate::store::sizing::Sizing;
 use crate::store::space::CapacityState;
 use crate::store::survivors::SurvivorsState;
+use crate::store::threads::turn::Turn;
 use crate::store::{Outline, Store, evict, legacy};
 
 impl Store {
@@ -143,7 +144,7 @@ impl Store {
         self.disk.drop_ready_files(true);
         self.survivors().end_looks();
         self.drop_damaged_values()?;
-        self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
+        self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
         if !self.capacity().recount_waiting() {
             self.recovery.invalidate_checkpoint();
         }

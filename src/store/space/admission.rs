@@ -1,16 +1,25 @@
 //! Decides the next step of a put that needs room. `make_room.rs` gathers the facts, and acts.
 //!
-//! A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for room that is
-//! about to come.
+//! - A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for room that is
+//!   about to come.
+//! - The room of a waiting put stays its own. A later put frees its own room instead, and waits for the earlier one
+//!   only if both cannot fit at once.
+
+use std::time::Instant;
 
 use super::limit::{Level, Limit};
 use super::tally::{Obstacle, Tally};
+use crate::config::limits;
+use crate::store::index::waiting::Standing;
 
 /// One limit, as a put finds it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
     pub(super) level: Level,
     pub(super) used: u64,
+    /// What the put adds, in the limit's unit.
+    pub(super) adds: u64,
+    pub(super) standing: Standing,
     /// What is in the put's way. It is missing if the limit is no quota, or if nothing is in the way.
     pub(super) tally: Option<Tally>,
     /// The reserve within which the put may pass this limit.
@@ -40,9 +49,41 @@ pub(super) enum Remedy {
     Refuse,
 }
 
+/// How an eviction has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// Usage is down to the target.
+    Enough,
+    /// Keys that cannot be evicted hold the limit, and the writer may pass it: it is within its reserve, or those keys are retained.
+    MayPass,
+    /// Values that are waiting, being published or being released have the room, and can be evicted in a moment.
+    RoomComes,
+    Lacking,
+    /// The keeper's turn has ended first.
+    TurnOver,
+}
+
+/// What a put does after it has tried a remedy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sequel {
+    LookAgain,
+    /// The put goes on without this limit, and the keeper evicts the rest.
+    Pass,
+    /// The put sleeps until room may have come, and fails at its [`deadline`].
+    Sleep,
+    Refuse,
+}
+
+/// How much must still be freed for a put that `adds` so much to a limit's use. The use must be down to `target`, and
+/// the put must leave the other waiting puts their room. It does so once it has freed as much as it adds.
+pub(super) fn lacking(used: u64, target: u64, adds: u64, standing: Standing) -> u64 {
+    let beside_others = used.saturating_add(standing.of_others).saturating_sub(target);
+    used.saturating_sub(target).max(beside_others.min(adds.saturating_sub(standing.freed)))
+}
+
 impl Room {
     pub(super) fn is_lacking(&self) -> bool {
-        self.used > self.level.target
+        lacking(self.used, self.level.target, self.adds, self.standing) > 0
     }
 
     /// The room that a put of `bytes` would still lack if only `obstacle` and the firmer ones were left.
@@ -51,7 +92,9 @@ impl Room {
         if self.reserve.is_some_and(|it| it.tally.unevictable(obstacle).saturating_add(bytes) <= it.bytes) {
             return 0;
         }
-        let unevictable = tally.unevictable(obstacle);
+        // Later puts could otherwise keep so much reserved that a large one never fits.
+        let ahead = if obstacle == Obstacle::Passing && bytes > 0 { self.standing.ahead } else { 0 };
+        let unevictable = tally.unevictable(obstacle).saturating_add(ahead);
         let most = self.level.size.saturating_add(tally.retained);
         let missing = unevictable.saturating_add(bytes).saturating_sub(most);
         match obstacle {
@@ -85,9 +128,36 @@ pub(super) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool) -> Option
     rooms.iter().find(|room| room.is_lacking()).map(|room| (room, Remedy::Evict))
 }
 
+/// The limit to evict for, after [`next_step`] has chosen `room`. What a tenant frees for its own quota counts for the
+/// store too, so the first limit that lacks room comes first.
+pub(super) fn level_to_evict_for(rooms: &[Room], room: &Room) -> Level {
+    rooms.iter().find(|room| room.is_lacking()).unwrap_or(room).level
+}
+
+/// A put may pass a limit of the disk, which is set below the disk's real capacity. It may also pass the store's quota
+/// if it is within its reserve, and any limit that only retained keys keep from its target.
+pub(super) fn sequel(limit: Limit, end: End) -> Sequel {
+    match end {
+        _ if limit.is_of_disk() => Sequel::Pass,
+        End::MayPass => Sequel::Pass,
+        End::Enough | End::TurnOver => Sequel::LookAgain,
+        End::RoomComes => Sequel::Sleep,
+        End::Lacking => Sequel::Refuse,
+    }
+}
+
+/// When a sleeping put fails. Its time begins anew whenever it or an earlier put comes closer to its room, which
+/// happens only a limited number of times. It has longer while the disk `is_deleting` a victim.
+pub(super) fn deadline(first_slept_at: Instant, advanced_at: Option<Instant>, is_deleting: bool) -> Instant {
+    let begun = advanced_at.map_or(first_slept_at, |at| at.max(first_slept_at));
+    begun + if is_deleting { limits::VICTIM_WAIT } else { limits::ROOM_WAIT }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::index::tenant_entry::Usage;
+    use crate::store::index::waiting::{Account, Place, WaitingPuts};
 
     /// The bytes behind each obstacle, firmest first, and then the evictable ones.
     type Content = [u64; 7];
@@ -103,7 +173,9 @@ mod tests {
 
     fn room(limit: Limit, size: u64, content: Content, bytes: u64) -> Room {
         let level = Level { limit, size, target: size.saturating_sub(bytes) };
-        Room { level, used: content.iter().sum(), tally: Some(tally(content)), reserve: None }
+        let used = content.iter().sum();
+        let standing = Standing::default();
+        Room { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
     }
 
     fn remedy(rooms: &[Room], bytes: u64) -> Option<Remedy> {
@@ -176,5 +248,124 @@ mod tests {
             let lowered = Room { level: Level { target: full.used, ..full.level }, ..full };
             assert_eq!(remedy(&[lowered], 2), (content[0] > 0).then_some(Remedy::Refuse));
         }
+    }
+
+    #[test]
+    fn a_put_waits_for_earlier_ones_only_if_it_cannot_fit_beside_them() {
+        for content in contents(2) {
+            for (size, ahead) in (1..=8).flat_map(|size| (1..=3).map(move |ahead| (size, ahead))) {
+                let alone = room(Limit::Quota, size, content, 1);
+                let behind = Room { standing: Standing { ahead, ..alone.standing }, ..alone };
+                let fits_beside = |bytes| tally(content).unevictable(Obstacle::Passing) + bytes < size;
+                let must_wait = fits_beside(0) && !fits_beside(ahead);
+                let expected = if must_wait { Some(Remedy::Wait) } else { remedy(&[alone], 1) };
+                assert_eq!(remedy(&[behind], 1), expected, "{behind:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_put_that_advances_gets_more_time() {
+        let begin = Instant::now();
+        let later = begin + limits::ROOM_WAIT;
+        assert_eq!(deadline(begin, None, false), later);
+        assert_eq!(deadline(begin, Some(later), false), later + limits::ROOM_WAIT);
+        assert_eq!(deadline(later, Some(begin), false), later + limits::ROOM_WAIT);
+        assert_eq!(deadline(begin, None, true), begin + limits::VICTIM_WAIT);
+    }
+
+    /// A quota that is full of keys of one byte, and the puts that want room under it.
+    struct Crowd {
+        used: u64,
+        evictable: u64,
+        queue: WaitingPuts,
+        puts: [CrowdPut; 3],
+    }
+
+    #[derive(Clone, Copy, PartialEq)]
+    struct CrowdPut {
+        bytes: u64,
+        place: Option<Place>,
+        evicted: u64,
+        is_admitted: bool,
+    }
+
+    impl Crowd {
+        const SIZE: u64 = 4;
+
+        fn new(evictable: u64, sizes: [u64; 3]) -> Crowd {
+            let puts = sizes.map(|bytes| CrowdPut { bytes, place: None, evicted: 0, is_admitted: false });
+            Crowd { used: Crowd::SIZE, evictable, queue: WaitingPuts::default(), puts }
+        }
+
+        fn lacking(&self, put: CrowdPut) -> u64 {
+            let standing =
+                self.queue.standing(put.place.unwrap_or(Place::LAST), Account::StoreBytes, self.used);
+            lacking(self.used, Crowd::SIZE - put.bytes, put.bytes, standing)
+        }
+
+        /// Lets one put take its next step. An admitted value is evictable at once.
+        fn step(&mut self, number: usize) {
+            let put = self.puts[number];
+            let lacking = self.lacking(put);
+            if put.is_admitted {
+                return;
+            }
+            if lacking == 0 {
+                self.queue.leave(put.place.unwrap_or(Place::LAST), true);
+                self.used += put.bytes;
+                self.evictable += put.bytes;
+                self.puts[number].is_admitted = true;
+                return;
+            }
+            let place = put.place.unwrap_or_else(|| self.queue.join(0, Usage { bytes: put.bytes, keys: 1 }));
+            self.puts[number].place = Some(place);
+            self.queue.note_lack(place, Account::StoreBytes, self.used, Crowd::SIZE - put.bytes);
+            if self.evictable == 0 {
+                self.queue.take_from_later(place, Account::StoreBytes, lacking);
+                return;
+            }
+            self.used -= 1;
+            self.evictable -= 1;
+            self.puts[number].evicted += 1;
+            self.queue.note_freed(place, 0, Usage { bytes: 1, keys: 1 });
+        }
+    }
+
+    #[test]
+    fn in_every_order_a_waiting_put_keeps_its_room_and_all_puts_end() {
+        const STEPS: u32 = 7;
+        for sizes in (0..27).map(|n| [1 + n % 3, 1 + n / 3 % 3, 1 + n / 9]) {
+            for (evictable, order) in (0..3_usize.pow(STEPS)).flat_map(|order| [(3, order), (4, order)]) {
+                let mut crowd = Crowd::new(evictable, sizes);
+                let chosen = (0..STEPS).map(|step| order / 3_usize.pow(step) % 3);
+                for number in chosen.chain((0..3).cycle().take(36)) {
+                    let before = crowd.puts.map(|put| crowd.lacking(put));
+                    let had_victims = crowd.evictable > 0;
+                    crowd.step(number);
+                    let actor = crowd.puts[number].place.unwrap_or(Place::LAST);
+                    for (put, before) in crowd.puts.into_iter().zip(before) {
+                        let keeps_room = |place| !put.is_admitted && (had_victims || place < actor);
+                        assert!(
+                            !put.place.is_some_and(keeps_room) || crowd.lacking(put) <= before,
+                            "a put loses room: {sizes:?}, order {order}"
+                        );
+                    }
+                    assert!(crowd.used <= Crowd::SIZE, "{sizes:?}, order {order}");
+                }
+                assert!(
+                    crowd.puts.iter().all(|put| put.is_admitted),
+                    "a put starves: {sizes:?}, order {order}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_small_put_frees_only_its_own_room_beside_a_large_one() {
+        let mut crowd = Crowd::new(Crowd::SIZE, [3, 1, 1]);
+        [0, 1, 1, 0, 2, 2].into_iter().for_each(|number| crowd.step(number));
+        let done = crowd.puts.map(|put| (put.evicted, put.is_admitted));
+        assert_eq!(done, [(2, false), (1, true), (1, true)]);
     }
 }

@@ -95,24 +95,75 @@ impl Capacity<'_> {
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
     /// eligible key would not free enough.
     pub(in crate::store) fn free_for(&self, tenant: u32, bytes: u64) -> Result<()> {
-        let space = self.sample_disk(0)?;
-        // If the disk has ample room now, the allocation must not leave it nearly full. Files opened while there is ample
-        // room are written through passthrough, and their values would be discarded once the disk is nearly full.
-        let spare =
-            self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
-        let least = bytes.saturating_add(spare);
-        let lacking = self.lacking_bytes(&space, least);
-        if lacking == 0 || lacking <= self.evictable_bytes() {
-            if self.lacking_bytes(&space, bytes.saturating_add(free_floor(&space))) > 0 {
+        let deadline = Instant::now() + limits::ROOM_WAIT;
+        loop {
+            let mut space = self.sample_disk(bytes)?;
+            // Earlier evictions may be enough.
+            if space.available_bytes < self.needed_to_allocate(&space, bytes)
+                && self.disk.pause_for_coming_bytes(deadline)?
+            {
+                space = self.sample_disk(bytes)?;
+            }
+            let least = self.needed_to_allocate(&space, bytes);
+            let lacking = self.lacking_bytes(&space, least);
+            let evictable = if lacking > 0 { self.evictable_bytes() } else { 0 };
+            if lacking > evictable.saturating_add(self.disk.coming_bytes()) {
+                break;
+            }
+            let mut may_gain = self.disk.coming_bytes() > 0;
+            if lacking <= evictable
+                && self.lacking_bytes(&space, bytes.saturating_add(free_floor(&space))) > 0
+            {
                 may_block("eviction")?;
                 let most = lacking.saturating_add(bytes);
-                self.evict_from_disk(bytes, most, RoomFor::Allocation, Evictor::writer(tenant, None));
+                may_gain |=
+                    self.evict_from_disk(bytes, most, RoomFor::Allocation, Evictor::writer(tenant, None)) > 0;
             }
-            if self.disk.space()?.available_bytes >= least {
+            if self.await_free_bytes(least, deadline)? {
                 return Ok(());
+            }
+            // Other writers may have taken the room.
+            if !may_gain || Instant::now() >= deadline {
+                break;
             }
         }
         Err(self.no_disk_space("the store's filesystem has no room for the allocation"))
+    }
+
+    /// The free space that an allocation of `bytes` needs.
+    fn needed_to_allocate(&self, space: &FsSpace, bytes: u64) -> u64 {
+        // If the disk has ample room now, the allocation must not leave it nearly full. Files opened while there is ample
+        // room are written through passthrough, and their values would be discarded once the disk is nearly full.
+        let spare =
+            self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(space));
+        bytes.saturating_add(spare)
+    }
+
+    /// Returns whether `bytes` are free, or become free before `deadline` as evicted bytes arrive.
+    fn await_free_bytes(&self, bytes: u64, deadline: Instant) -> Result<bool> {
+        let begun = Instant::now();
+        while self.disk.space_with_margin(bytes)?.available_bytes < bytes {
+            // Other evictors may keep bytes coming, so this leaves the caller time to evict again.
+            if !self.disk.pause_for_coming_bytes(deadline.min(begun + limits::ROOM_WAIT / 4))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Runs fallocate(2). If XFS or btrfs refuses it although they showed room, calls `make_room` and tries again.
+    pub(in crate::store) fn allocate_as_room_comes(
+        &self,
+        mut allocate: impl FnMut() -> Result<()>,
+        make_room: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        for _ in 0..limits::ROOM_TRIES {
+            match allocate() {
+                Err(e) if e.kind() == Kind::NoSpace && self.disk.settle_free_space()? => make_room()?,
+                done => return done,
+            }
+        }
+        allocate()
     }
 
     /// How much must be freed until `bytes` are free beside `--min-free`.
@@ -124,12 +175,12 @@ impl Capacity<'_> {
         self.index.lock().evictable_disk_bytes()
     }
 
-    /// Evicts until `room` bytes are free above the floor, but at most `most` bytes.
-    fn evict_from_disk(&self, room: u64, most: u64, purpose: RoomFor, by: Evictor) {
+    /// Evicts until `room` bytes are free above the floor, but at most `most` bytes. Returns the number of keys.
+    fn evict_from_disk(&self, room: u64, most: u64, purpose: RoomFor, by: Evictor) -> u64 {
         let index = self.index.lock();
         let level = self.level(&index, Limit::DiskBytes).with_room(&index, room, most);
         drop(index);
-        self.evict_to(self.unless_futile(level, purpose), by);
+        self.evict_to(self.unless_futile(level, purpose), by).keys
     }
 
     /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries:

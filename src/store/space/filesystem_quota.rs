@@ -17,8 +17,9 @@
 //! - A store that is above an XFS quota evicts at its start, until it can write.
 
 use super::Capacity;
+use super::admission::End;
 use super::limit::{Level, Limit};
-use super::victims::{End, Evictor};
+use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Result};

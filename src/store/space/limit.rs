@@ -6,6 +6,9 @@
 //!
 //! - If `--size` is a percentage, and the store's filesystem grows or shrinks by more than 1 %, the quota is
 //!   adjusted to the new size.
+//! - The blocks that XFS allocates ahead of a growing file count against no quota, unless the file has had a
+//!   fallocate(2).
+//! - XFS and btrfs free the blocks of evicted keys late, so fallocate(2) waits up to two seconds for them.
 //! - On btrfs, `fencefs status --check` can report a few values whose size was counted too small.
 //!
 //! While the disk has room, programs can write data that does not yet count against the quota between two of
@@ -21,12 +24,13 @@ use crate::store::counters::Reason;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
+use crate::store::index::waiting::{Account, Place, Standing};
 
 /// Room that closed values hold until their publication cannot be evicted, so together it takes at most one part in this many of any limit.
 pub(super) const HELD_SHARE: u64 = 16;
 
 /// Something that the store can run out of.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Limit {
     /// The quota of the tenant with this number.
     TenantQuota(u32),
@@ -52,6 +56,22 @@ impl Limit {
 
     pub(super) fn tenant(self) -> Option<u32> {
         if let Limit::TenantQuota(number) | Limit::OwnerQuota(number) = self { Some(number) } else { None }
+    }
+
+    /// The account in which room under this limit is set aside for waiting puts. The disk's room cannot be set aside,
+    /// since any write takes it.
+    pub(super) fn account(self) -> Option<Account> {
+        match self {
+            Limit::TenantQuota(number) => Some(Account::Tenant(number)),
+            Limit::Quota => Some(Account::StoreBytes),
+            Limit::MaxKeys => Some(Account::StoreKeys),
+            Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_) => None,
+        }
+    }
+
+    /// What the waiting puts mean for the put at `place`, while `used` of this limit is in use.
+    pub(super) fn standing(self, index: &Index, place: Place, used: u64) -> Standing {
+        self.account().map(|account| index.waiting.standing(place, account, used)).unwrap_or_default()
     }
 
     pub(super) fn reason(self) -> Reason {

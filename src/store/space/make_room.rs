@@ -1,23 +1,21 @@
 //! Makes room for a put, by the steps that `admission.rs` decides on.
 
 use super::Capacity;
-use super::admission::{Remedy, Reserve, Room, next_step};
+use super::admission::{End, Remedy, Reserve, Room, Sequel, level_to_evict_for, next_step, sequel};
 use super::limit::{Level, Limit};
+use super::queued::Queued;
 use super::relief::RoomFor;
 use super::tally::Put;
-use super::victims::{End, Evictor};
+use super::victims::Evictor;
 use crate::at_once::may_block;
-use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
+use crate::store::index::waiting::Place;
 
 impl Capacity<'_> {
-    /// Evicts until every limit in `levels` is at or below its target, then calls `admit` while the index is
-    /// still locked, so that no other writer takes the room.
-    ///
-    /// A put may pass a limit of the disk, and the keeper then evicts the rest. It may also pass the store's
-    /// quota if it is within its reserve, and any limit that only retained keys keep from its target.
+    /// Evicts until every limit in `levels` has room for the put, then calls `admit` while the index is still
+    /// locked, so that no other writer takes the room.
     pub(super) fn with_levels<T, const N: usize>(
         &self,
         mut levels: [Option<Level>; N],
@@ -25,45 +23,49 @@ impl Capacity<'_> {
         adds: Usage,
         admit: impl FnOnce(&mut Index) -> T,
     ) -> Result<T> {
-        let by = Evictor::Writer { tenant: put.tenant, replaces: put.replaces, adds };
-        let mut pauses = 0..limits::PUBLICATION_PAUSES;
+        let mut queued = Queued::outside(self.index, put.tenant, adds);
         loop {
             let mut index = self.index.lock();
-            let rooms =
-                Vec::from_iter(levels.iter().flatten().map(|it| self.room(&index, *it, put, adds.bytes)));
+            let room_under = |level: &Level| self.room(&index, *level, put, adds, queued.place());
+            let rooms = Vec::from_iter(levels.iter().flatten().map(room_under));
             let has_reserve = index.tenants[put.tenant as usize].reserve_bytes > 0;
             let Some((room, remedy)) = next_step(&rooms, adds.bytes, has_reserve) else {
+                queued.admit(&mut index);
                 return Ok(admit(&mut index));
             };
+            queued.note_look(&mut index, &rooms);
             drop(index);
             if self.is_sure_to_fail(room, remedy, put, adds) {
                 return Err(self.no_room_under(room.level));
             }
             may_block("eviction")?;
-            let (level, end) = match self.clear_the_way(room, remedy, put) {
+            let place = queued.join(&rooms);
+            let (level, end) = match self.clear_the_way(room, remedy, put, place) {
                 Some(end) => (room.level, end),
                 None => {
-                    // What a tenant frees for its own quota counts for the store too, so that limit comes first.
-                    let level = rooms.iter().find(|room| room.is_lacking()).unwrap_or(room).level;
+                    let level = level_to_evict_for(&rooms, room);
+                    let by = Evictor::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
                     (level, self.evict_to(self.unless_futile(level, RoomFor::Writing), by).end)
                 }
             };
-            if level.limit.is_of_disk() || end == End::MayPass {
-                levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
-                self.wake_keeper();
-            } else if end == End::RoomComes && pauses.next().is_some() {
-                stall!("reserve.pause");
-                std::thread::sleep(limits::PUBLICATION_PAUSE);
-            } else if end != End::Enough {
-                return Err(self.no_room_under(level));
+            match sequel(level.limit, end) {
+                Sequel::LookAgain => {}
+                Sequel::Pass => {
+                    levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
+                    self.wake_keeper();
+                }
+                Sequel::Sleep if queued.sleep(level.limit) => {}
+                Sequel::Sleep | Sequel::Refuse => return Err(self.no_room_under(level)),
             }
         }
     }
 
-    /// Gathers the facts about one limit for a put of `bytes`.
-    fn room(&self, index: &Index, level: Level, put: Put, bytes: u64) -> Room {
+    /// Gathers the facts about one limit for the put at `place`.
+    fn room(&self, index: &Index, level: Level, put: Put, adds: Usage, place: Place) -> Room {
         let limit = level.limit;
         let used = limit.used(index);
+        let standing = limit.standing(index, place, used);
+        let bytes = adds.bytes.saturating_add(standing.ahead);
         let excess_bytes = used.saturating_add(bytes).saturating_sub(level.size);
         let may_be_blocked = match limit {
             Limit::Quota => excess_bytes > 0 && !self.can_evict_freely(index, put, excess_bytes),
@@ -76,7 +78,8 @@ impl Capacity<'_> {
             bytes: reserve_bytes,
             tally: tally(Limit::TenantQuota(put.tenant), reserve_bytes),
         });
-        Room { level, used, tally: may_be_blocked.then(|| tally(limit, level.size)), reserve }
+        let tally = may_be_blocked.then(|| tally(limit, level.size));
+        Room { level, used, adds: limit.of(adds), standing, tally, reserve }
     }
 
     /// Returns whether a remedy cannot help. It blocks for nothing, so any close can ask it.
@@ -93,12 +96,12 @@ impl Capacity<'_> {
     }
 
     /// Does what a remedy needs before an ordinary eviction. Returns `None` if the put may go on to that.
-    fn clear_the_way(&self, room: &Room, remedy: Remedy, put: Put) -> Option<End> {
+    fn clear_the_way(&self, room: &Room, remedy: Remedy, put: Put, place: Place) -> Option<End> {
         let reclaim = || self.reclaim_directories_for_room(room.level.limit);
         match remedy {
             Remedy::TakeSurplus { bytes } => match self.choose_surplus(put, bytes, room.used) {
                 Err(End::Lacking) if reclaim() => Some(End::Enough),
-                victims => victims.map(|victims| self.evict_surplus(victims)).err(),
+                victims => victims.map(|victims| self.evict_surplus(victims, place)).err(),
             },
             Remedy::Wait => Some(End::RoomComes),
             Remedy::ReclaimDirectories { .. } if reclaim() => Some(End::Enough),

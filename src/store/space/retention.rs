@@ -23,6 +23,7 @@ use crate::store::index::expiry::time_between;
 use crate::store::index::retentions::Until;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, NodeId};
+use crate::store::threads::turn::Turn;
 
 /// The attribute of a record that holds the end of its retention, in decimal seconds since 1970.
 pub(crate) const UNTIL_XATTR: &str = "user.fencefs.until";
@@ -134,22 +135,31 @@ impl Capacity<'_> {
         }
     }
 
-    /// Ends one batch of the retentions that are over. Returns the time until there is more to do.
-    pub(in crate::store) fn end_due_retentions(&self) -> Duration {
+    /// Ends the retentions that are over, for one turn. Returns the time until there is more to do.
+    pub(in crate::store) fn end_due_retentions(&self, turn: Turn) -> Duration {
         if !self.has_had_retentions() {
             return Duration::MAX;
         }
+        while self.end_batch_of_retentions() && !turn.is_over() {}
+        if self.read_unread_deadlines(turn) {
+            return Duration::ZERO;
+        }
+        let next = self.index.lock().retentions.next();
+        let Some(until) = next else { return Duration::MAX };
+        let from = Timespec { sec: now().into(), ..Timespec::now() };
+        time_between(from, Timespec { sec: until.into(), nsec: 0 })
+    }
+
+    /// Ends one batch of the retentions that are over, without a call to the disk. Returns whether more may be due.
+    fn end_batch_of_retentions(&self) -> bool {
         let mut index = self.index.lock();
         let due = index.retentions.due(now(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
         ended.retain(|id| index.set_retained(*id, None).is_ok());
-        let next = index.retentions.next();
         Guard::unlock_fair(index);
         // A pinned key is not in the expiry queue, so these must enter it again.
-        ended.into_iter().filter(|_| self.ttls().is_used()).for_each(|id| self.read_deadline(id));
-        let Some(until) = next else { return Duration::MAX };
-        let from = Timespec { sec: now().into(), ..Timespec::now() };
-        time_between(from, Timespec { sec: until.into(), nsec: 0 })
+        self.ttls().note_unread(&ended);
+        ended.len() == limits::EXPIRED_AT_ONCE
     }
 
     /// Ends the retention of a key that has grown in place to `bytes`, if its tenant has no room to retain the growth.
@@ -171,11 +181,12 @@ impl Capacity<'_> {
 }
 
 impl Level {
-    /// Returns whether the limit would have room for a writer that `adds` so much, if its retained keys were gone.
-    pub(super) fn lacks_only_retained(&self, index: &Index, adds: Usage) -> bool {
+    /// Returns whether a writer that `adds` so much, and is `lacking` so much, would have room if the limit's retained
+    /// keys were gone.
+    pub(super) fn lacks_only_retained(&self, index: &Index, lacking: u64, adds: Usage) -> bool {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
         let excess = self.limit.used(index).saturating_add(self.limit.of(adds)).saturating_sub(self.size);
-        self.lacking(index).max(excess) <= index.retained_of(self.limit)
+        lacking.max(excess) <= index.retained_of(self.limit)
     }
 }
 

@@ -1,10 +1,18 @@
-//! Evicts for every limit: in the background between the watermarks, or for a writer that lacks room.
+//! Evicts for every limit, on behalf of the keeper, a command or a writer that lacks room.
 //! `victims.rs` chooses each key, and `eviction.rs` deletes it.
 //!
 //! # Eviction (docs/reference/capacity.md)
 //!
-//! If a close lacks room because other values are being closed at the same moment, it first waits for them,
-//! for about two seconds at most.
+//! The room that a close has freed stays its own, and all other free room goes to the close that has waited
+//! longest. A later close evicts for itself, and waits for an earlier one only if both values cannot fit at
+//! once. Only a tenant that never evicts, and a close within a [reserve](../capacity.md#reserves) that finds
+//! nothing to evict, may take the room of an earlier close.
+//!
+//! If a close lacks room because other values are being closed at the same moment, it waits for them. It
+//! fails after two seconds in which neither it nor an earlier close has come closer to its room. While the
+//! disk is deleting an evicted key, that time is 30 seconds.
+//!
+//! The command `evict` frees no more than the store had above its target when the command began.
 //!
 //! The daemon tells the kernel of an eviction in the background. So stat(2) can still find an evicted key for
 //! a moment, but the key can no longer be opened.
@@ -29,62 +37,27 @@
 //! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
 
-use std::time::Instant;
-
 use super::Capacity;
+use super::admission::End;
 use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
-use super::victims::{End, Evictor, Victims};
+use super::victims::{Evictor, Victims};
 use crate::at_once::blocks;
 use crate::config::limits;
 use crate::store::counters::Reason;
-use crate::store::disk::free_space::room_to_grow;
 use crate::store::index::NodeId;
+use crate::store::index::waiting::Place;
+use crate::store::threads::turn::Turn;
 
 /// The result of [`Capacity::evict_to`].
 pub(super) struct Evicted {
     pub(super) keys: u64,
     pub(super) end: End,
+    /// The most that the eviction could still have freed.
+    pub(super) most_left: u64,
 }
 
 impl Capacity<'_> {
-    /// One round of the keeper: brings each limit that is above its high watermark down to the low one.
-    pub(in crate::store) fn keep(&self) {
-        let mut index = self.index.lock();
-        index.drop_removed_tenants();
-        let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
-        let mut tenants: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
-        let exists = |number| index.tenants.get(number as usize).is_some_and(|tenant| tenant.live);
-        let with_owner_quota = self.state.learned_sizes.keep_current(Instant::now(), exists);
-        tenants.extend(with_owner_quota.into_iter().map(Limit::OwnerQuota));
-        drop(index);
-        for limit in tenants.into_iter().chain([Limit::Quota, Limit::MaxKeys]) {
-            self.keep_within(limit, 0);
-        }
-        let stored = Limit::DiskBytes.stored(&self.index.lock());
-        if let Ok(space) = self.sample_disk(stored - percent(stored, self.settings.quota.high_percent)) {
-            // Measure the values being written again. The last sample may include values that have since been published,
-            // and those need no room to grow.
-            let written = if self.writes.staged_bytes() > 0 { self.written_bytes() } else { 0 };
-            self.keep_within(Limit::DiskBytes, room_to_grow(&space, written));
-            self.keep_within(Limit::Inodes, 0);
-        }
-        self.disk.spare().refill();
-    }
-
-    /// If a limit's use is above the high watermark, evicts down to the low one. The limit is first reduced by `ahead`,
-    /// which stays free for values that are still growing.
-    fn keep_within(&self, limit: Limit, ahead: u64) {
-        let index = self.index.lock();
-        let size = self.level(&index, limit).size.saturating_sub(ahead);
-        let level = Level { limit, size, target: percent(size, self.settings.quota.low_percent) };
-        let is_high = limit.stored(&index) > self.high_watermark(&index, level);
-        drop(index);
-        if is_high {
-            self.evict_to(self.unless_futile(level, RoomFor::Writing), Evictor::Keeper);
-        }
-    }
-
     /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_to_percent(&self, to_percent: u8) -> u64 {
         self.evict_down_to(percent(self.quota_bytes(), to_percent))
@@ -111,13 +84,18 @@ impl Capacity<'_> {
 
     /// Evicts until the limit's use is down to `level.target`, or nothing more can be evicted.
     pub(super) fn evict_to(&self, level: Level, by: Evictor) -> Evicted {
+        self.evict_in_turn(level, by, Turn::endless())
+    }
+
+    /// Like [`Capacity::evict_to`], but stops when the turn is over.
+    pub(super) fn evict_in_turn(&self, level: Level, by: Evictor, turn: Turn) -> Evicted {
         blocks("eviction");
         let reason = if by == Evictor::Command { Reason::Command } else { level.limit.reason() };
         let _batch = self.records.batch_evictions();
         let mut victims = Victims::new(*self, level, by);
         let mut keys = 0;
-        while victims.stuck.len() < limits::STUCK_VICTIMS {
-            match victims.choose() {
+        let end = loop {
+            match victims.choose(turn) {
                 Ok(victim) => match self.evict_for(victim.id, reason, by.tenant().is_some()) {
                     Ok(true) => {
                         keys += 1;
@@ -126,22 +104,30 @@ impl Capacity<'_> {
                     Ok(false) => {}
                     Err(_) => victims.stuck.push(victim.id),
                 },
-                Err(end @ (End::Enough | End::MayPass)) => return Evicted { keys, end },
-                Err(_) if by.tenant().is_some() && self.reclaim_directories_for_room(level.limit) => {}
+                Err(end @ (End::Enough | End::MayPass)) => break end,
+                Err(end) if by.tenant().is_none() => break end,
+                Err(_) if self.reclaim_directories_for_room(level.limit) => {}
                 Err(end) => {
-                    let may_pass =
-                        by.tenant().is_some() && level.lacks_only_retained(&self.index.lock(), by.adds());
-                    return Evicted { keys, end: if may_pass { End::MayPass } else { end } };
+                    let index = self.index.lock();
+                    let may_pass = level.lacks_only_retained(&index, by.lacking(&index, level), by.adds());
+                    break if may_pass { End::MayPass } else { end };
                 }
             }
-        }
-        Evicted { keys, end: End::Lacking }
+            if victims.stuck.len() >= limits::STUCK_VICTIMS {
+                break End::Lacking;
+            }
+            if turn.is_over() {
+                // A disk that deletes nothing must not keep the keeper from resting.
+                break if keys == 0 && !victims.stuck.is_empty() { End::Lacking } else { End::TurnOver };
+            }
+        };
+        Evicted { keys, end, most_left: victims.most }
     }
 
     /// Evicts the keys of [`Capacity::choose_surplus`].
-    pub(super) fn evict_surplus(&self, keys: Vec<NodeId>) {
+    pub(super) fn evict_surplus(&self, keys: Vec<NodeId>, place: Place) {
         let _batch = self.records.batch_evictions();
-        for victim in keys.into_iter().filter_map(|id| self.claim_surplus(id)) {
+        for victim in keys.into_iter().filter_map(|id| self.claim_surplus(id, place)) {
             // The eviction that follows steps over a key that cannot be deleted.
             drop(self.evict_for(victim.id, Reason::Quota, true));
         }

@@ -7,15 +7,21 @@
 //! Each evictor claims its victim, so many delete at once. It claims one only while the victims that are being deleted
 //! would leave too little room for all waiting puts. Otherwise it waits for that room.
 
+use std::time::Instant;
+
 use super::Capacity;
+use super::admission::{End, lacking};
 use super::limit::{Level, Limit};
 use super::swap::Swap;
 use super::tally::Put;
 use crate::at_once::may_block;
+use crate::config::limits;
 use crate::store::index::check::Guard;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::{Exclusions, Search};
+use crate::store::index::waiting::Place;
 use crate::store::index::{Index, NodeId};
+use crate::store::threads::turn::Turn;
 
 /// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
 /// if less), so that a tiny tenant has room for its lock files.
@@ -37,13 +43,14 @@ pub(in crate::store) enum Evictor {
         /// What the operation publishes once it has the room. Only that can replace keys of the tenant's reserve: a put
         /// that is still being written may yet fail.
         adds: Usage,
+        place: Place,
     },
 }
 
 impl Evictor {
     /// An operation of this tenant that publishes nothing yet.
     pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> Evictor {
-        Evictor::Writer { tenant, replaces, adds: Usage::default() }
+        Evictor::Writer { tenant, replaces, adds: Usage::default(), place: Place::LAST }
     }
 
     pub(super) fn tenant(self) -> Option<u32> {
@@ -53,18 +60,17 @@ impl Evictor {
     pub(super) fn adds(self) -> Usage {
         if let Evictor::Writer { adds, .. } = self { adds } else { Usage::default() }
     }
-}
 
-/// How an eviction has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    /// Usage is down to the target.
-    Enough,
-    /// Keys that cannot be evicted hold the limit, and the writer may pass it: it is within its reserve, or those keys are retained.
-    MayPass,
-    /// Values that are being published or released have the room, and can be evicted in a moment.
-    RoomComes,
-    Lacking,
+    fn place(self) -> Place {
+        if let Evictor::Writer { place, .. } = self { place } else { Place::LAST }
+    }
+
+    /// How much must still be freed under a limit for this evictor.
+    pub(super) fn lacking(self, index: &Index, level: Level) -> u64 {
+        let used = level.limit.used(index);
+        let standing = level.limit.standing(index, self.place(), used);
+        lacking(used, level.target, level.limit.of(self.adds()), standing)
+    }
 }
 
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
@@ -76,20 +82,32 @@ pub(super) struct Victim<'a> {
 }
 
 impl<'a> Victim<'a> {
-    fn claim(capacity: Capacity<'a>, index: &mut Index, id: NodeId, is_from_reserve: bool) -> Self {
-        index.departures.victims.insert(id);
+    fn claim(
+        capacity: Capacity<'a>,
+        index: &mut Index,
+        id: NodeId,
+        is_from_reserve: bool,
+        place: Place,
+    ) -> Self {
+        index.departures.victims.insert(id, place);
         Victim { capacity, id, bytes: index.counted_bytes(id), is_from_reserve }
     }
 }
 
 impl Drop for Victim<'_> {
     fn drop(&mut self) {
-        self.capacity.index.lock().departures.victims.remove(&self.id);
+        let mut index = self.capacity.index.lock();
+        index.departures.victims.remove(&self.id);
+        if index.linked(self.id).is_ok() {
+            // The key was spared, so another put may choose it.
+            index.waiting.wake(None);
+        }
+        drop(index);
         self.capacity.state.departed.notify_all();
     }
 }
 
-/// The victims of one eviction. While this exists, other evictors know of the room that its writer wants.
+/// The victims of one eviction.
 pub(super) struct Victims<'a> {
     capacity: Capacity<'a>,
     level: Level,
@@ -97,9 +115,12 @@ pub(super) struct Victims<'a> {
     payers: Vec<u32>,
     /// The victims that could not be deleted.
     pub(super) stuck: Vec<NodeId>,
-    /// A value that is published meanwhile adds to the use of the disk, but its blocks were already missing from
-    /// the free space. So an eviction for the disk frees no more than was lacking at its start.
-    most_bytes: Option<u64>,
+    /// The most that may still be freed, in the limit's unit. Where no room is set aside for the evictor, other puts
+    /// could keep it from its target for ever. So a command and an eviction for the disk free no more than was lacking
+    /// at their start.
+    pub(super) most: u64,
+    /// Whether the evictor still waits for other evictors' victims. It stops once such a wait has timed out.
+    is_patient: bool,
     swap: Option<Swap<'a>>,
 }
 
@@ -117,44 +138,65 @@ enum Choice {
 
 impl<'a> Victims<'a> {
     pub(super) fn new(capacity: Capacity<'a>, level: Level, by: Evictor) -> Self {
-        let mut index = capacity.index.lock();
-        if let Some(tenant) = by.tenant() {
-            index.departures.add_wanted(tenant, by.adds());
-        }
+        let index = capacity.index.lock();
         let payers = capacity.over_their_share(&index, level);
-        let most_bytes = (level.limit == Limit::DiskBytes).then(|| level.lacking(&index));
-        Victims { capacity, level, by, payers, stuck: Vec::new(), most_bytes, swap: None }
+        let is_bounded = level.limit.is_of_disk() || by == Evictor::Command;
+        let most = if is_bounded { level.lacking(&index) } else { u64::MAX };
+        Victims { capacity, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
     }
 
-    /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors.
-    pub(super) fn choose(&mut self) -> Result<Victim<'a>, End> {
+    /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors, but not
+    /// beyond the end of `turn`.
+    pub(super) fn choose(&mut self, turn: Turn) -> Result<Victim<'a>, End> {
         let capacity = self.capacity;
+        let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_WAIT);
         // Without a victim, an evictor waits only for those that are leaving now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
             let mut index = capacity.index.lock();
-            if self.level.lacking(&index) == 0 || self.most_bytes == Some(0) {
+            let lacking = self.by.lacking(&index, self.level);
+            if lacking == 0 || self.most == 0 {
                 return Err(End::Enough);
             }
             match self.look(&mut index) {
                 Choice::Take { id, is_from_reserve } => {
-                    return Ok(Victim::claim(capacity, &mut index, id, is_from_reserve));
+                    return Ok(Victim::claim(capacity, &mut index, id, is_from_reserve, self.by.place()));
                 }
                 Choice::Again => continue,
                 Choice::Wait => {}
+                Choice::NoVictim(End::RoomComes) if self.takes_room_of_later_puts(&mut index, lacking) => {
+                    continue;
+                }
                 Choice::NoVictim(end) => {
                     let leaving = || Vec::from_iter(index.leaving_keys(self.level.limit.tenant()));
-                    if !awaited.get_or_insert_with(leaving).iter().any(|id| index.is_leaving(*id)) {
+                    let is_awaited =
+                        awaited.get_or_insert_with(leaving).iter().any(|id| index.is_leaving(*id));
+                    if !is_awaited || !self.is_patient {
                         return Err(end);
                     }
                 }
             }
-            Guard::wait(&mut index, &capacity.state.departed);
+            let was_woken = Guard::wait_until(&mut index, &capacity.state.departed, deadline);
+            if !was_woken && turn.is_over() {
+                return Err(End::TurnOver);
+            }
+            self.is_patient &= was_woken;
         }
     }
 
+    /// Takes room from later puts, if nothing is being evicted and only the room of other puts is lacking.
+    fn takes_room_of_later_puts(&self, index: &mut Index, lacking: u64) -> bool {
+        let limit = self.level.limit;
+        let Some(account) = limit.account() else { return false };
+        self.level.lacking(index) == 0
+            && index.leaving_keys(limit.tenant()).next().is_none()
+            && index.waiting.take_from_later(self.by.place(), account, lacking)
+    }
+
     fn look(&mut self, index: &mut Index) -> Choice {
-        if self.is_covered(index, self.level.limit.tenant(), self.level.lacking(index)) {
+        let limit = self.level.limit;
+        let used_by_all = limit.used(index).saturating_add(self.wanted_by_others(index, limit.tenant()));
+        if self.is_leaving(index, limit.tenant(), used_by_all.saturating_sub(self.level.target)) {
             return Choice::Wait;
         }
         let search = self.capacity.next_victim(index, self.level, self.by, &mut self.payers, &self.stuck);
@@ -172,7 +214,7 @@ impl<'a> Victims<'a> {
         let adds = self.by.adds();
         let spares_reserve = match level.limit {
             Limit::Quota => index.fits_reserve(put.tenant, adds.bytes),
-            Limit::MaxKeys => level.lacks_only_retained(index, adds),
+            Limit::MaxKeys => level.lacks_only_retained(index, self.by.lacking(index, level), adds),
             _ => false,
         };
         if spares_reserve {
@@ -184,24 +226,31 @@ impl<'a> Victims<'a> {
             return self.choice(index, Search::Nothing, true);
         }
         // A reserve gives no key for the room that other tenants want.
-        if self.is_covered(index, Some(put.tenant), level.limit.of(adds)) {
+        let wanted = level.limit.of(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
+        if self.is_leaving(index, Some(put.tenant), wanted) {
             return Choice::Wait;
         }
         let search = index.victim(Some(put.tenant), exclusions(level, put.replaces, &self.stuck));
         self.choice(index, search, true)
     }
 
-    /// Returns whether the leaving keys of a tenant, or of the store, free `amount` beside what its other puts want.
-    fn is_covered(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
+    /// What the other waiting puts of a tenant, or of the store, will add to the limit's use.
+    fn wanted_by_others(&self, index: &Index, tenant: Option<u32>) -> u64 {
         let limit = self.level.limit;
-        let of_others = limit.of(index.departures.wanted(tenant)).saturating_sub(limit.of(self.by.adds()));
-        limit.of(index.leaving(tenant)) >= amount.saturating_add(of_others)
+        limit.of(index.waiting.wanted(tenant)).saturating_sub(limit.of(self.by.adds()))
+    }
+
+    /// Returns whether the leaving keys of a tenant, or of the store, can be counted on to free `amount`.
+    fn is_leaving(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
+        self.is_patient && self.level.limit.of(index.leaving(tenant)) >= amount.max(1)
     }
 
     fn choice(&self, index: &Index, search: Search, is_from_reserve: bool) -> Choice {
         match search {
             Search::Found(id) => Choice::Take { id, is_from_reserve },
             Search::Again => Choice::Again,
+            // Only the room of other waiting puts is lacking.
+            Search::Nothing if self.level.lacking(index) == 0 => Choice::NoVictim(End::RoomComes),
             Search::Nothing => Choice::NoVictim(self.capacity.end_without_victim(index, self.level.limit)),
         }
     }
@@ -210,15 +259,7 @@ impl<'a> Victims<'a> {
         if let Some(swap) = self.swap.as_mut().filter(|_| victim.is_from_reserve) {
             swap.note_evicted(victim.bytes);
         }
-        self.most_bytes = self.most_bytes.map(|most| most.saturating_sub(victim.bytes));
-    }
-}
-
-impl Drop for Victims<'_> {
-    fn drop(&mut self) {
-        if let Some(tenant) = self.by.tenant() {
-            self.capacity.index.lock().departures.remove_wanted(tenant, self.by.adds());
-        }
+        self.most = self.most.saturating_sub(self.level.limit.of(Usage { bytes: victim.bytes, keys: 1 }));
     }
 }
 
@@ -262,10 +303,10 @@ impl<'a> Capacity<'a> {
     }
 
     /// Claims a key of [`Capacity::choose_surplus`], unless other evictors have taken it or the surplus meanwhile.
-    pub(super) fn claim_surplus(&self, id: NodeId) -> Option<Victim<'a>> {
+    pub(super) fn claim_surplus(&self, id: NodeId, place: Place) -> Option<Victim<'a>> {
         let mut index = self.index.lock();
         let is_free = index.linked(id).is_ok() && !index.is_leaving(id) && !index.is_reserved(id.slot());
-        is_free.then(|| Victim::claim(*self, &mut index, id, false))
+        is_free.then(|| Victim::claim(*self, &mut index, id, false, place))
     }
 
     /// Returns whether a put that `adds` so much must fail for `--max-keys`, since no key can be evicted for it.
@@ -276,7 +317,7 @@ impl<'a> Capacity<'a> {
         level.lacking(&index) > 0
             && self.next_victim(&mut index, level, by, &mut payers, &[]) == Search::Nothing
             && index.victim_of(Some(put.tenant), put.replaces, &[]) == Search::Nothing
-            && !level.lacks_only_retained(&index, adds)
+            && !level.lacks_only_retained(&index, level.lacking(&index), adds)
             && !self.is_room_coming(&index, level.limit)
     }
 

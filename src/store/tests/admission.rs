@@ -80,3 +80,36 @@ fn a_put_waits_for_the_release_of_a_closed_value() {
         assert_eq!(names(&bench), ["pinned", "next"]);
     }
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn small_puts_neither_take_the_room_of_a_large_one_nor_wait_for_it() {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    for (store_kib, tenant_kib) in [(256, 1000), (1000, 256)] {
+        let bench = of_size(store_kib);
+        bench.set_tenant_quota(&tenant("default"), Some(tenant_kib * KIB)).unwrap();
+        for n in 0..16 {
+            put(&bench, format!("old{n}").as_bytes(), &kib(16)).unwrap();
+        }
+        let store = Arc::clone(&bench);
+        let victims = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&victims);
+        let large = std::thread::current().id();
+        // A small put runs to its end whenever the large one is about to delete a victim.
+        let put_small = move || {
+            if std::thread::current().id() == large && counted.fetch_add(1, Ordering::Relaxed) < 20 {
+                let name = format!("small{}", counted.load(Ordering::Relaxed));
+                std::thread::scope(|scope| {
+                    _ = scope.spawn(|| put(&store, name.as_bytes(), &kib(16)).unwrap())
+                });
+            }
+        };
+        fail::cfg_callback("evict.record", put_small).unwrap();
+        let published = put(&bench, b"large", &kib(128));
+        fail::remove("evict.record");
+        published.unwrap();
+        assert_eq!((victims.load(Ordering::Relaxed), bench.counters.evicted_keys()), (8, 16));
+        bench.sound();
+    }
+}

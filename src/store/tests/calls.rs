@@ -159,7 +159,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     }
     let after = &after;
     // Finish directory renames, as the keeper would.
-    bench.advance_relocations(usize::MAX);
+    bench.advance_relocations(usize::MAX, Turn::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
     let (mut wrong, now) = (bench.check(), tree(bench));
@@ -178,7 +178,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         if tree(bench) != now {
             wrong.push("a restart brings another state".to_owned());
         }
-        bench.advance_relocations(usize::MAX);
+        bench.advance_relocations(usize::MAX, Turn::endless());
         bench.sound();
     }
     wrong

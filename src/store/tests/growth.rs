@@ -289,7 +289,7 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     bench.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
-    bench.capacity().expire_due();
+    bench.capacity().expire_due(Turn::endless());
     assert_eq!((names(&bench), bench.writes.edited().len()), (vec!["log".to_owned()], 1));
 }
 

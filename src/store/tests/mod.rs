@@ -18,6 +18,7 @@ use crate::ledger::Pending;
 use crate::os;
 use crate::scope::Scope;
 use crate::store::space::victims::Evictor;
+use crate::store::threads::turn::Turn;
 use crate::sync::{Mutex, MutexGuard};
 
 mod admission;
@@ -73,6 +74,7 @@ mod simulation;
 mod sizing;
 mod staged;
 mod ttl;
+mod turns;
 mod victims;
 #[cfg(feature = "failpoints")]
 mod write_errors;

@@ -239,7 +239,7 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    bench.advance_relocations(usize::MAX);
+    bench.advance_relocations(usize::MAX, Turn::endless());
     assert!(is_settled(&bench));
     assert_eq!(tree(&bench), found);
     bench.sound();

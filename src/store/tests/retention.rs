@@ -15,7 +15,7 @@ const HOUR: u64 = 3600;
 fn wait(store: &Store, seconds: u64) {
     SKIPPED_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
     let _idle = store.capacity.keeper_rounds.lock();
-    while store.capacity().end_due_retentions().is_zero() {}
+    while store.capacity().end_due_retentions(Turn::endless()).is_zero() {}
 }
 
 fn id_of(store: &Store, name: &[u8]) -> NodeId {
@@ -67,11 +67,11 @@ fn a_time_to_live_waits_for_the_end_of_the_retention() {
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(10)).unwrap();
     let mtime = SetTime::At(Timespec { sec: 1000, nsec: 0 });
     bench.set_attr(id, &SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime }).unwrap();
-    while bench.capacity().expire_due().is_zero() {}
+    while bench.capacity().expire_due(Turn::endless()).is_zero() {}
     assert!(get(&bench, b"a").is_some());
     wait(&bench, HOUR + 1);
     assert_eq!(bench.set_retention(id, HOUR).unwrap_err().kind(), Kind::NotFound);
-    bench.capacity().expire_due();
+    bench.capacity().expire_due(Turn::endless());
     assert_eq!(names(&bench), [""; 0]);
 }
 

@@ -236,6 +236,27 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
     });
 }
 
+/// Time stands still in a schedule, so a put that is not woken never ends.
+#[test]
+fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
+    let bench = quiet(3);
+    let store = Arc::clone(&bench);
+    explore(300, move || {
+        let dir = default_dir(&store);
+        for name in [b"a", b"b", b"c"] {
+            put_in(&store, dir, name, &VALUE).unwrap();
+        }
+        let puts = [(b"d", 2), (b"e", 3), (b"f", 1)].map(|(name, values)| {
+            beside(&store, move |store| put_in(store, dir, name, &VALUE.repeat(values)))
+        });
+        for put in puts {
+            put.join().unwrap().unwrap();
+        }
+        assert_whole(&store);
+        store.capacity().evict_down_to(0);
+    });
+}
+
 #[test]
 fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
@@ -511,7 +532,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
             store.unlink(dir, b"k").unwrap();
             store.remove_dir(top, name).unwrap();
         }
-        store.advance_relocations(usize::MAX);
+        store.advance_relocations(usize::MAX, Turn::endless());
         assert_whole(&store);
     });
 }

@@ -1,9 +1,12 @@
 //! The keeper: the background thread for eviction, expiry and the store's other periodic work.
+//!
+//! Each chore that calls the disk gets a short turn, and goes on in the next round. So none waits for another to finish.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::memory_watch::MemoryWatch;
+use super::turn::Turn;
 use super::worker::start_thread;
 use crate::config::limits;
 use crate::error::Result;
@@ -34,25 +37,29 @@ impl Store {
                     continue;
                 }
                 let capacity = store.capacity();
-                let next_turn =
-                    capacity.end_due_retentions().min(capacity.expire_due()).min(capacity.recount_due());
+                let mut next_round = capacity.end_due_retentions(Turn::begin());
+                next_round = next_round.min(capacity.expire_due(Turn::begin()));
+                next_round = next_round.min(capacity.recount_due(Turn::begin()));
+                let mut is_work_left = false;
                 if Instant::now() >= directories_due {
-                    store.capacity().follow_disk_size();
+                    capacity.follow_disk_size();
                     store.retry_misfits();
-                    store.capacity().reclaim_directories();
                     memory.look(&store);
-                    directories_due = Instant::now() + limits::DIRECTORY_POLL;
+                    is_work_left = capacity.reclaim_directories(Turn::begin());
+                    if !is_work_left {
+                        directories_due = Instant::now() + limits::DIRECTORY_POLL;
+                    }
                 }
-                store.records().probe_deleted(usize::MAX);
-                store.capacity().keep();
-                store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
+                is_work_left |= store.records().probe_deleted_in_turn(Turn::begin());
+                is_work_left |= capacity.keep_in_turns(Turn::begin());
+                store.advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::begin());
                 store.disk.shards().close_when_due(Instant::now());
                 store.disk.drop_ready_files(false);
                 store.save_order_when_due();
                 store.survivors().look_at_open_files_when_due(&store);
                 store.verify_idle_tenants_when_due();
                 let poll = if store.writes.are_active() { limits::STAGED_POLL } else { limits::IDLE_POLL };
-                pause = next_turn.min(poll);
+                pause = if is_work_left { Duration::ZERO } else { next_round.min(poll) };
             }
         };
         start_thread("fencefs-keeper", run)

@@ -4,6 +4,7 @@ pub(super) mod chore;
 mod keeper;
 mod memory_watch;
 pub(super) mod pipeline;
+pub(super) mod turn;
 pub(super) mod walkers;
 pub(super) mod worker;
 pub(super) mod yielder;

@@ -27,17 +27,23 @@ impl Store {
     ) -> Result<()> {
         let Allocation { mode, offset, length } = range;
         let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
+        let capacity = self.capacity();
         let allocate =
-            || self.capacity().within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
-        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0
-            || self.capacity().grant(id, file, offset.saturating_add(length))?
-        {
+            || capacity.within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
+        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
             return allocate();
         }
-        let _alone = self.capacity().lock_allocations();
-        self.sample_writes();
-        self.capacity().room_to_allocate(id, &os::stat(file)?, is_edited, range)?;
-        allocate()
+        if capacity.grant(id, file, offset.saturating_add(length))? {
+            let make_room = || capacity.free_for(tenant, range.adds(&os::stat(file)?));
+            return capacity.allocate_as_room_comes(allocate, make_room);
+        }
+        let _alone = capacity.lock_allocations();
+        let make_room = || {
+            self.sample_writes();
+            capacity.room_to_allocate(id, &os::stat(file)?, is_edited, range)
+        };
+        make_room()?;
+        capacity.allocate_as_room_comes(allocate, make_room)
     }
 
     /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts

@@ -15,6 +15,7 @@ use crate::scope::{Generation, Scope};
 use crate::store::disk::superseded::OpeningStore;
 use crate::store::space::retention::SKIPPED_SECONDS;
 use crate::store::tests::{owner, tenant};
+use crate::store::threads::turn::Turn;
 use crate::store::{NodeId, SetAttr, Staged, Store};
 
 /// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.
@@ -108,7 +109,7 @@ impl World<'_> {
             }
             Op::Wait => {
                 SKIPPED_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
-                while store.capacity().end_due_retentions().is_zero() {}
+                while store.capacity().end_due_retentions(Turn::endless()).is_zero() {}
                 Ok(())
             }
             Op::SetTtl(path, has_ttl) => {
@@ -226,9 +227,9 @@ impl World<'_> {
             Op::Background => {
                 store.sample_writes();
                 store.disk.drop_ready_files(true);
-                store.capacity().expire_due();
-                store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
-                store.capacity().reclaim_directories();
+                store.capacity().expire_due(Turn::endless());
+                store.advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::endless());
+                store.capacity().reclaim_directories(Turn::endless());
                 store.capacity().keep();
                 store.survivors().look_at_open_files();
                 Ok(())

@@ -14,6 +14,7 @@
 mod actions;
 mod checks;
 mod disk;
+mod fairness;
 mod full_disk;
 mod generator;
 mod isolation;
@@ -35,6 +36,7 @@ use std::time::{Duration, Instant};
 use disk::Disk;
 use generator::Generator;
 use limits::Binding;
+use skips::Group;
 use steps::Step;
 use world::{Setup, World};
 
@@ -113,7 +115,7 @@ fn number_from(variable: &str) -> Option<u64> {
 
 /// Runs the seeds that the environment variables select, or else the seeds in `usual`. Panics at the first failure, and
 /// prints its shortened history.
-fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setup, Generator)) {
+fn simulate(disk: &Disk, group: Group, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setup, Generator)) {
     let duration = number_from("FENCEFS_TEST_SIMULATION_SECONDS").map(Duration::from_secs);
     let seeds = match (number_from("FENCEFS_TEST_SEED"), duration) {
         (Some(seed), None) => seed..=seed,
@@ -136,15 +138,24 @@ fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setu
     }
     eprintln!("{count} seeds from {first} on, of {STEPS_PER_SEED} steps each, in {:.0?}", begin.elapsed());
     let rare = skips::rarely_run();
+    let never = skips::never_run(group);
     eprint!("{}", skips::take_report());
     // The settings of a few seeds can excuse a check throughout.
-    assert!(count < usual.count() || rare.is_empty(), "these checks are nearly always excused: {rare:?}");
+    assert!(
+        count < usual.clone().count() || rare.is_empty(),
+        "these checks are nearly always excused: {rare:?}"
+    );
+    // Other seeds need not reach every check, and some checks need a disk that can fill up.
+    let is_usual = first == *usual.start() && count >= usual.count() && disk.is_mounted();
+    assert!(!is_usual || never.is_empty(), "these checks never ran: {never:?}");
 }
 
 #[test]
 fn the_store_agrees_with_a_map_whatever_happens() {
     let _global = super::GLOBAL.lock();
-    simulate(&Disk::new(), SEEDS, |seed| (Setup::of(seed), Generator::new(seed, STEPS_PER_SEED)));
+    simulate(&Disk::new(), Group::Anything, SEEDS, |seed| {
+        (Setup::of(seed), Generator::new(seed, STEPS_PER_SEED))
+    });
 }
 
 #[test]
@@ -152,7 +163,7 @@ fn every_limit_is_kept_ahead_of_time_and_blocks_no_put_that_fits() {
     let _global = super::GLOBAL.lock();
     let disk = Disk::of("ext4 with few inodes");
     if disk.is_mounted() {
-        simulate(&disk, PRESSING_SEEDS, |seed| {
+        simulate(&disk, Group::Pressing, PRESSING_SEEDS, |seed| {
             let binding = Binding::ALL[seed as usize % Binding::ALL.len()];
             (Setup::pressing(seed, binding), Generator::pressing(seed, STEPS_PER_SEED))
         });
@@ -162,7 +173,7 @@ fn every_limit_is_kept_ahead_of_time_and_blocks_no_put_that_fits() {
 #[test]
 fn a_tenant_within_its_reserve_loses_nothing_whatever_the_others_do() {
     let _global = super::GLOBAL.lock();
-    simulate(&Disk::new(), GUARDED_SEEDS, |seed| {
+    simulate(&Disk::new(), Group::Guarded, GUARDED_SEEDS, |seed| {
         (Setup::guarded(seed), Generator::guarded(seed, STEPS_PER_SEED))
     });
 }

@@ -43,6 +43,7 @@ impl World<'_> {
         let left = [
             ("reserved bytes", index.reserved_bytes),
             ("reserved keys", index.reserved_keys),
+            ("bytes of waiting puts", index.waiting.wanted(None).bytes),
             ("granted bytes", index.granted().bytes),
             ("removed bytes", index.hidden.bytes),
             ("bytes of deleted files", index.unlinked_bytes),

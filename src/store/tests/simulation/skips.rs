@@ -1,4 +1,4 @@
-//! Counts how often each check ran, and why it did not.
+//! Lists the checks that depend on a history, and counts how often each ran and why it did not.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,6 +7,36 @@ use std::collections::BTreeMap;
 const EXCUSES_FOR_A_RUN: u64 = 9;
 /// So many excuses in a row can be chance, since one history repeats its case.
 const EXCUSES_BY_CHANCE: u64 = 50;
+
+/// A group of seeds, which is one test.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Group {
+    Anything,
+    Pressing,
+    Guarded,
+}
+
+/// Every check that is due only at times or can be excused, with the group whose usual seeds must run it.
+const CHECKS: &[(&str, Group)] = &[
+    ("a count is exact", Group::Anything),
+    ("a held or lent file counts for its tenant", Group::Anything),
+    ("a put evicts only what it needs", Group::Anything),
+    ("a put that fails evicts nothing", Group::Anything),
+    ("a put that fits succeeds", Group::Pressing),
+    ("a refusal is for lack of room", Group::Anything),
+    ("a reserve is kept", Group::Anything),
+    ("a tenant within its reserve loses nothing", Group::Guarded),
+    ("a tenant's quota holds", Group::Anything),
+    ("a tenant's usage equals the disk", Group::Anything),
+    ("a waiting put keeps its room", Group::Pressing),
+    ("an error is justified", Group::Anything),
+    ("fsck finds no error", Group::Anything),
+    ("nothing is left over between steps", Group::Anything),
+    ("removed tenants leave memory", Group::Anything),
+    ("the counters equal the disk at rest", Group::Anything),
+    ("the keeper is ahead", Group::Pressing),
+    ("the quotas hold", Group::Anything),
+];
 
 #[derive(Default)]
 struct Count {
@@ -20,6 +50,7 @@ thread_local! {
 
 /// Returns whether one of the `excuses` holds for a check that is due, and counts the first that does.
 pub(super) fn is_excused(check: &'static str, excuses: &[(bool, &'static str)]) -> bool {
+    assert!(CHECKS.iter().any(|(name, _)| *name == check), "add {check:?} to the list of checks");
     let excuse = excuses.iter().find(|(holds, _)| *holds);
     COUNTS.with_borrow_mut(|counts| {
         let count = counts.entry(check).or_default();
@@ -29,6 +60,12 @@ pub(super) fn is_excused(check: &'static str, excuses: &[(bool, &'static str)]) 
         }
     });
     excuse.is_some()
+}
+
+/// The checks of a group that did not run once.
+pub(super) fn never_run(group: Group) -> Vec<&'static str> {
+    let has_run = |check| COUNTS.with_borrow(|counts| counts.get(check).is_some_and(|count| count.ran > 0));
+    CHECKS.iter().filter(|(check, of)| *of == group && !has_run(*check)).map(|(check, _)| *check).collect()
 }
 
 /// The checks that were nearly always excused.

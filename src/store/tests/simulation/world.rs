@@ -7,6 +7,7 @@ use super::Verdict;
 use super::actions::node;
 use super::checks::{Account, Outcome, require};
 use super::disk::{Disk, Injector};
+use super::fairness::LaterPuts;
 use super::isolation::{GUARDED, GUARDED_RESERVE_BYTES};
 use super::limits::{Binding, MOST_KEYS};
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
@@ -237,8 +238,11 @@ impl<'a> World<'a> {
         if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
             self.open_files.let_go_of_all();
         }
+        let is_put = matches!(op, Op::Put { .. } | Op::Close { .. });
+        let later_puts = tenant.filter(|_| is_put).and_then(|name| LaterPuts::start(self.store(), name));
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
+        later_puts.map_or(Ok(()), LaterPuts::end)?;
         let has_disk_failed = self.store().disk_status().failures > failures;
         let restarts = injector.0.borrow().has_crashed
             || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));

@@ -1,0 +1,228 @@
+//! The puts that wait for room, in the order of their arrival, and the room that is theirs.
+//!
+//! What a put frees by its own evictions is its own, up to its need. All other free room goes to the put that has
+//! waited longest.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::tenant_entry::Usage;
+use crate::sync::Condvar;
+
+/// A limit of which the index counts every use, so that room under it can be set aside.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Account {
+    /// The bytes of the tenant with this number.
+    Tenant(u32),
+    StoreBytes,
+    StoreKeys,
+}
+
+impl Account {
+    fn all_of(tenant: u32) -> [Account; 3] {
+        [Account::Tenant(tenant), Account::StoreBytes, Account::StoreKeys]
+    }
+
+    fn of(self, usage: Usage) -> u64 {
+        if self == Account::StoreKeys { usage.keys } else { usage.bytes }
+    }
+}
+
+/// A put's place in the queue. An earlier put has a lower place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) struct Place(u64);
+
+impl Place {
+    /// The place of everybody who is not in the queue.
+    pub(in crate::store) const LAST: Place = Place(u64::MAX);
+}
+
+/// What the queue means for one put under one limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::store) struct Standing {
+    /// The free room that belongs to other puts.
+    pub(in crate::store) of_others: u64,
+    /// What the earlier puts that lack room will add.
+    pub(in crate::store) ahead: u64,
+    /// What the put has freed itself.
+    pub(in crate::store) freed: u64,
+}
+
+/// One put's part of one account.
+#[derive(Debug, Clone, Copy)]
+struct Share {
+    account: Account,
+    /// The most room that the put gets. It exceeds what the put adds only under a limit that is exceeded.
+    need: u64,
+    freed: u64,
+    /// The use up to which room counts as free. It is `None` until the put lacks room under this account.
+    ceiling: Option<u64>,
+}
+
+struct WaitingPut {
+    place: Place,
+    tenant: u32,
+    adds: Usage,
+    shares: [Share; 3],
+    /// When this put or an earlier one last came closer to its room.
+    advanced_at: Option<Instant>,
+    /// Room may have come since the put last looked.
+    has_news: bool,
+    signal: Arc<Condvar>,
+}
+
+impl WaitingPut {
+    fn share(&self, account: Account) -> Option<&Share> {
+        self.shares.iter().find(|share| share.account == account)
+    }
+
+    fn share_mut(&mut self, account: Account) -> Option<&mut Share> {
+        self.shares.iter_mut().find(|share| share.account == account)
+    }
+
+    fn lacks_room_in_store(&self) -> bool {
+        let of_store = |share: &&Share| share.account != Account::Tenant(self.tenant);
+        self.shares.iter().filter(of_store).any(|share| share.ceiling.is_some())
+    }
+
+    fn wake(&mut self) {
+        if !std::mem::replace(&mut self.has_news, true) {
+            self.signal.notify_one();
+        }
+    }
+}
+
+/// The queue of the puts that wait for room.
+#[derive(Default)]
+pub(in crate::store) struct WaitingPuts {
+    puts: Vec<WaitingPut>,
+    arrivals: u64,
+}
+
+impl WaitingPuts {
+    pub(in crate::store) fn join(&mut self, tenant: u32, adds: Usage) -> Place {
+        let place = Place(self.arrivals);
+        self.arrivals += 1;
+        let share = |account: Account| Share { account, need: account.of(adds), freed: 0, ceiling: None };
+        let shares = Account::all_of(tenant).map(share);
+        let signal = Arc::default();
+        self.puts.push(WaitingPut { place, tenant, adds, shares, advanced_at: None, has_news: true, signal });
+        place
+    }
+
+    /// Takes a put out of the queue, which frees its room for the others.
+    pub(in crate::store) fn leave(&mut self, place: Place, is_admitted: bool) {
+        let Some(at) = self.position(place) else { return };
+        if is_admitted {
+            self.note_advance(at);
+        }
+        let tenant = self.puts.remove(at).tenant;
+        self.wake(Some(tenant));
+    }
+
+    /// Records that a put lacks room until the account's use is down from `used` to `target`.
+    pub(in crate::store) fn note_lack(&mut self, place: Place, account: Account, used: u64, target: u64) {
+        let Some(put) = self.get_mut(place).filter(|put| account.of(put.adds) > 0) else { return };
+        if let Some(share) = put.share_mut(account).filter(|share| share.ceiling.is_none()) {
+            share.need = share.need.max(used.saturating_sub(target));
+            share.ceiling = Some(target.saturating_add(share.need));
+        }
+    }
+
+    /// Gives a put the room of a key of `tenant` that it has evicted.
+    pub(in crate::store) fn note_freed(&mut self, place: Place, tenant: u32, freed: Usage) {
+        let Some(at) = self.position(place) else { return };
+        let mut has_gained = false;
+        for account in Account::all_of(tenant) {
+            let Some(share) = self.puts[at].share_mut(account) else { continue };
+            let gain = account.of(freed).min(share.need - share.freed);
+            share.freed += gain;
+            has_gained |= gain > 0;
+        }
+        if has_gained {
+            self.note_advance(at);
+        }
+    }
+
+    /// Gives a put up to `amount` of what later puts have freed, and returns whether they had any.
+    ///
+    /// A put calls this when it finds nothing to evict. Two puts could otherwise each keep a part of the room that
+    /// only one of them can have.
+    pub(in crate::store) fn take_from_later(&mut self, place: Place, account: Account, amount: u64) -> bool {
+        let Some(at) = self.position(place) else { return false };
+        let Some((put, later)) = self.puts[at..].split_first_mut() else { return false };
+        let Some(share) = put.share_mut(account) else { return false };
+        let wanted = amount.min(share.need - share.freed);
+        let mut taken = 0;
+        for other in later.iter_mut().rev().filter_map(|other| other.share_mut(account)) {
+            let part = other.freed.min(wanted - taken);
+            other.freed -= part;
+            taken += part;
+        }
+        share.freed += taken;
+        taken > 0
+    }
+
+    /// Divides the free room of an account, of which `used` is in use, as the put at `place` sees it.
+    pub(in crate::store) fn standing(&self, place: Place, account: Account, used: u64) -> Standing {
+        let shares = || self.puts.iter().filter_map(|put| Some((put, put.share(account)?)));
+        let freed = shares().find(|(put, _)| put.place == place).map_or(0, |(_, share)| share.freed);
+        let mut set_aside: u64 = shares().map(|(_, share)| share.freed).sum();
+        let mut ahead = 0;
+        for (put, share) in shares().take_while(|(put, _)| put.place < place) {
+            let Some(ceiling) = share.ceiling else { continue };
+            let free = ceiling.saturating_sub(used.saturating_add(set_aside));
+            set_aside += free.min(share.need - share.freed);
+            ahead += account.of(put.adds);
+        }
+        Standing { of_others: set_aside - freed, ahead, freed }
+    }
+
+    /// What the waiting puts of a tenant will add, or for `None` those of the store.
+    pub(in crate::store) fn wanted(&self, tenant: Option<u32>) -> Usage {
+        let mut sum = Usage::default();
+        for put in self.puts.iter().filter(|put| tenant.is_none_or(|it| it == put.tenant)) {
+            sum.add(put.adds);
+        }
+        sum
+    }
+
+    /// Wakes the puts that a change in this tenant may help, or for `None` all of them.
+    pub(in crate::store) fn wake(&mut self, tenant: Option<u32>) {
+        let may_gain =
+            |put: &WaitingPut| tenant.is_none_or(|it| it == put.tenant) || put.lacks_room_in_store();
+        self.puts.iter_mut().filter(|put| may_gain(put)).for_each(WaitingPut::wake);
+    }
+
+    /// Records that a put has seen all changes so far.
+    pub(in crate::store) fn note_look(&mut self, place: Place) {
+        if let Some(put) = self.get_mut(place) {
+            put.has_news = false;
+        }
+    }
+
+    /// The signal that a put may sleep on. `None` if room may have come since its last look.
+    pub(in crate::store) fn signal_unless_news(&self, place: Place) -> Option<Arc<Condvar>> {
+        let put = &self.puts[self.position(place)?];
+        (!put.has_news).then(|| Arc::clone(&put.signal))
+    }
+
+    /// When a put or an earlier one last came closer to its room.
+    pub(in crate::store) fn advanced_at(&self, place: Place) -> Option<Instant> {
+        self.puts[self.position(place)?].advanced_at
+    }
+
+    fn note_advance(&mut self, at: usize) {
+        let now = Instant::now();
+        self.puts[at..].iter_mut().for_each(|put| put.advanced_at = Some(now));
+    }
+
+    fn position(&self, place: Place) -> Option<usize> {
+        self.puts.binary_search_by_key(&place, |put| put.place).ok()
+    }
+
+    fn get_mut(&mut self, place: Place) -> Option<&mut WaitingPut> {
+        let at = self.position(place)?;
+        self.puts.get_mut(at)
+    }
+}

@@ -1,0 +1,88 @@
+//! One put's stay in the queue of waiting puts: it joins, sleeps until it is woken, and leaves.
+
+use std::time::Instant;
+
+use super::admission::{Room, deadline};
+use super::limit::Limit;
+use crate::store::index::Index;
+use crate::store::index::check::{Checked, Guard};
+use crate::store::index::tenant_entry::Usage;
+use crate::store::index::waiting::Place;
+
+/// A put that may have to wait for room. Dropping it locks the index, if it is in the queue.
+pub(super) struct Queued<'a> {
+    index: &'a Checked,
+    tenant: u32,
+    adds: Usage,
+    place: Option<Place>,
+    first_slept_at: Option<Instant>,
+}
+
+impl<'a> Queued<'a> {
+    /// A put that has not joined the queue. Most puts find room, and never join.
+    pub(super) fn outside(index: &'a Checked, tenant: u32, adds: Usage) -> Self {
+        Queued { index, tenant, adds, place: None, first_slept_at: None }
+    }
+
+    pub(super) fn place(&self) -> Place {
+        self.place.unwrap_or(Place::LAST)
+    }
+
+    /// Joins the queue, unless the put is in it. `rooms` are what the put has found.
+    pub(super) fn join(&mut self, rooms: &[Room]) -> Place {
+        *self.place.get_or_insert_with(|| {
+            let mut index = self.index.lock();
+            let place = index.waiting.join(self.tenant, self.adds);
+            note_lacks(&mut index, place, rooms);
+            place
+        })
+    }
+
+    /// Records what the put has found under this hold of the lock.
+    pub(super) fn note_look(&self, index: &mut Guard<'_>, rooms: &[Room]) {
+        if let Some(place) = self.place {
+            index.waiting.note_look(place);
+            note_lacks(index, place, rooms);
+        }
+    }
+
+    pub(super) fn admit(&mut self, index: &mut Index) {
+        if let Some(place) = self.place.take() {
+            index.waiting.leave(place, true);
+        }
+    }
+
+    /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping
+    /// if that deadline has passed.
+    pub(super) fn sleep(&mut self, limit: Limit) -> bool {
+        stall!("reserve.pause");
+        let place = self.place();
+        let first_slept_at = *self.first_slept_at.get_or_insert_with(Instant::now);
+        let mut index = self.index.lock();
+        let is_deleting = index.leaving_keys(limit.tenant()).next().is_some();
+        let deadline = deadline(first_slept_at, index.waiting.advanced_at(place), is_deleting);
+        if Instant::now() >= deadline {
+            return false;
+        }
+        if let Some(signal) = index.waiting.signal_unless_news(place) {
+            Guard::wait_until(&mut index, &signal, deadline);
+        }
+        true
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        if let Some(place) = self.place {
+            self.index.lock().waiting.leave(place, false);
+        }
+    }
+}
+
+fn note_lacks(index: &mut Index, place: Place, rooms: &[Room]) {
+    for room in rooms.iter().filter(|room| room.is_lacking()) {
+        if let Some(account) = room.level.limit.account() {
+            index.waiting.note_lack(place, account, room.used, room.level.target);
+        }
+    }
+}

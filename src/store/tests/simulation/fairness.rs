@@ -1,0 +1,69 @@
+//! Checks that a waiting put never loses room to a later one. Whenever a put deletes a victim, a later put asks for
+//! one block without evicting.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::Verdict;
+use super::checks::require;
+use super::skips::is_excused;
+use crate::at_once::briefly;
+use crate::store::Store;
+use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::home::TenantEpoch;
+use crate::store::space::quota::SpaceRequest;
+use crate::store::tests::tenant;
+
+/// The later puts of one step. They end when this is dropped.
+pub(super) struct LaterPuts {
+    has_taken_room: Arc<AtomicBool>,
+}
+
+impl LaterPuts {
+    /// Returns `None` if the tenant is missing or a quota is exceeded, since a put then need not reach that quota.
+    pub(super) fn start(store: &Arc<Store>, name: &str) -> Option<LaterPuts> {
+        let tenant_epoch = store.records().tenant_epoch(&tenant(name)).ok()?;
+        free_bytes(store, &tenant_epoch)?;
+        let has_taken_room = Arc::new(AtomicBool::new(false));
+        let taken = Arc::clone(&has_taken_room);
+        let store = Arc::clone(store);
+        let at_victim = move || _ = taken.fetch_or(takes_room(&store, &tenant_epoch), Ordering::Relaxed);
+        fail::cfg_callback("evict.record", at_victim).unwrap();
+        Some(LaterPuts { has_taken_room })
+    }
+
+    pub(super) fn end(self) -> Verdict {
+        require!(!self.has_taken_room.load(Ordering::Relaxed), "a waiting put loses its room to a later one");
+        Ok(())
+    }
+}
+
+impl Drop for LaterPuts {
+    fn drop(&mut self) {
+        fail::remove("evict.record");
+    }
+}
+
+/// The room under both the store's quota and the tenant's. `None` if one of them is exceeded.
+fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
+    let index = store.index.lock();
+    let in_store = store.capacity().quota_bytes().checked_sub(index.promised().bytes)?;
+    let quota = index.tenants[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
+    let in_tenant = quota.checked_sub(index.promised_to(tenant_epoch.number))?;
+    Some(in_store.min(in_tenant))
+}
+
+/// Returns whether a put of one block is admitted to room that is still too small for the waiting put.
+fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
+    let wanted = store.index.lock().waiting.wanted(Some(tenant_epoch.number)).bytes;
+    let is_due = free_bytes(store, tenant_epoch).is_some_and(|free| (BLOCK_BYTES..wanted).contains(&free));
+    if !is_due || is_excused("a waiting put keeps its room", &[]) {
+        return false;
+    }
+    // The step's fault is meant for the waiting put's calls alone.
+    let injector = crate::step::at_calls(None);
+    let needs = SpaceRequest { bytes: BLOCK_BYTES, key: false, is_content: false };
+    let is_admitted = briefly(|| store.capacity().reserve(tenant_epoch, needs, None)).is_ok();
+    crate::step::at_calls(injector);
+    is_admitted
+}

@@ -1,0 +1,41 @@
+//! The time that one chore of the keeper gets before the next one runs.
+
+use std::time::{Duration, Instant};
+
+/// The length of a turn. The keeper has few chores, so each comes round again well within two seconds.
+const LENGTH: Duration = Duration::from_millis(100);
+
+/// A chore's time. The chore handles at least one key, and asks after each whether the turn is over.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct Turn {
+    length: Duration,
+    begun: Instant,
+}
+
+impl Turn {
+    pub(in crate::store) fn begin() -> Turn {
+        Turn::of(LENGTH)
+    }
+
+    /// The turn of a caller that has no other chore.
+    pub(in crate::store) fn endless() -> Turn {
+        Turn::of(Duration::MAX)
+    }
+
+    pub(in crate::store) fn of(length: Duration) -> Turn {
+        Turn { length, begun: Instant::now() }
+    }
+
+    /// Begins another turn of the same length.
+    pub(in crate::store) fn again(self) -> Turn {
+        Turn::of(self.length)
+    }
+
+    pub(in crate::store) fn time_left(self) -> Duration {
+        self.length.saturating_sub(self.begun.elapsed())
+    }
+
+    pub(in crate::store) fn is_over(self) -> bool {
+        self.time_left().is_zero()
+    }
+}
