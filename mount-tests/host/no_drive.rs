@@ -128,3 +128,38 @@ fn a_bind_mount_is_a_drive_unless_it_shows_the_root_filesystem() {
            fi"#,
     );
 }
+
+#[test]
+fn a_returning_drive_gets_the_settings_in_force_and_no_pending_edit() {
+    without_drive(
+        r#"printf '[edited]\nquota = "20MiB"\n[raised]\nquota = "20MiB"\n' > tenants; start --max-wait 1s
+           lose() { sync $M; mount -o remount,abort disk; is_away 'has failed'; free_drive; }
+           has() { $F status $R --json | python3 -c "import json, sys
+status = json.load(sys.stdin); quotas = {it['name']: it['quota_bytes'] for it in status['tenants']}
+found = [bytes >> 20 for bytes in (status['quota_bytes'], quotas['edited'], quotas['raised'])]
+assert found == [$1], found"; }
+           $F quota $R 70MiB; $F quota $R --tenant raised 40MiB; sed -i 2s/20/6/ tenants
+           lose; mount -o loop img disk; is_back; has 70,20,40
+           rmdir $R/edited; mkdir $R/edited; has 70,20,40
+           echo mistake >> tenants; lose; new_drive 128M; is_back; has 70,20,40
+           sed -i '$d' tenants; lose; start --max-wait 1s --reload; $F quota $R --tenant raised 50MiB; sed -i 2s/6/3/ tenants
+           mount -o loop img disk; is_back; has 70,6,50; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_drive_that_was_missing_at_the_boot_gets_the_tenants_file_of_that_time() {
+    without_drive(
+        r#"bare; mkdir $R/team; $F umount $R; free_drive; start; sed -i s/0700/0777/ tenants
+           killed=$(daemon); kill -9 $killed; tail -s 0.02 --pid $killed -f /dev/null; [ $(stat -c %a $R/team) = 700 ]
+           mount -o loop img disk; is_back; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_mistake_in_the_file_of_the_coordinator_does_not_stop_a_recovery() {
+    without_drive(
+        r#"echo coordinator=local > fleet; start --coordinator-file $W/fleet; echo mistake >> fleet
+           mount -o remount,abort disk; is_away 'has failed'; free_drive; mount -o loop img disk; is_back; $F umount $R"#,
+    );
+}

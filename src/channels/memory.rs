@@ -16,6 +16,8 @@ pub(crate) const ANSWER: &str = "fencefs-answer";
 pub(crate) const NO_LIMIT: &str = "fencefs-no-limit";
 /// The outline of the store that served last, as JSON. The supervisor makes the file, and its daemons write it.
 pub(crate) const OUTLINE: &str = "fencefs-outline";
+/// The content of the files of settings that are in force, as JSON. The supervisor makes the file, and its daemons write it.
+pub(crate) const FILES: &str = "fencefs-files";
 /// A file by which a supervisor says that it stops its daemon only after it has written a byte there.
 pub(crate) const STOPPING: &str = "fencefs-stopping";
 

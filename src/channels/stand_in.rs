@@ -14,6 +14,8 @@ use crate::os::other_process;
 
 /// Other processes recognise the descriptor by this path, which is the directory's in its tmpfs.
 const PATH: &str = "/fencefs-stand-in";
+/// The file for the text of a tenants file. It lies beside the directory, which is a store.
+const TENANTS: &str = "../tenants";
 /// The options of the tmpfs. It takes memory only for what it holds.
 const LIMITS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -49,6 +51,19 @@ impl StandInDir {
     pub(crate) fn retire(&self) -> Result<()> {
         let renamed = rustix::fs::renameat(&self.0, format!("..{PATH}"), &self.0, "../retired");
         renamed.map_err(|e| Error::os("cannot retire the stand-in", e))
+    }
+
+    /// Keeps the text of a tenants file that was applied to the stand-in, and that the store has yet to get.
+    pub(crate) fn keep_tenants(&self, text: &str) -> Result<()> {
+        let unfinished = self.path().join(TENANTS).with_extension("new");
+        let written = std::fs::write(&unfinished, text);
+        let kept = written.and_then(|()| std::fs::rename(&unfinished, self.path().join(TENANTS)));
+        kept.map_err(|e| Error::os("cannot keep the tenants file for the store", e))
+    }
+
+    /// The text of the last [`StandInDir::keep_tenants`].
+    pub(crate) fn tenants(&self) -> Option<String> {
+        std::fs::read_to_string(self.path().join(TENANTS)).ok()
     }
 
     /// A path that leads there from this process, for as long as `self` lives.

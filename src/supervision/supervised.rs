@@ -2,12 +2,14 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::place::MountPaths;
-use crate::channels::memory;
+use super::trial;
 use crate::channels::pipe::dev_null;
+use crate::channels::{launch, memory, signals};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{ConnectionInfo, Takeover};
 use crate::os::mountinfo;
@@ -42,6 +44,20 @@ pub(crate) fn supervisor_runs_on() -> bool {
 pub(crate) fn supervisor() -> Result<OtherProcess> {
     OtherProcess::open(std::os::unix::process::parent_id())
         .ok_or_else(|| Error::new(Kind::NotFound, "cannot watch the supervisor process"))
+}
+
+/// Has this daemon release the mount, if the installed program shows that it could serve. The supervisor then starts the
+/// next daemon as after a crash, whereas a signal to the supervisor would be a reload.
+pub(crate) fn make_way() -> Result<()> {
+    // The trial takes this process for its supervisor.
+    let _files = file_of_supervisor(memory::FILES);
+    let mut words = std::env::args_os();
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words.filter(|word| !word.as_encoded_bytes().starts_with(launch::HANDED.as_bytes())));
+    command.env(launch::APPLIES_TENANTS, "false");
+    trial::ask(&mut command).map_err(|e| e.context("the installed program could not serve the mount"))?;
+    rustix::process::kill_process(rustix::process::getpid(), signals::HAND_OVER)
+        .map_err(|e| Error::os("cannot release the mount", e))
 }
 
 /// Ends an interim daemon when its supervisor dies, since no store would follow it.

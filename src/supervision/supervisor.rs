@@ -91,6 +91,7 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
     let offer = Offer::new()?;
     let stopping = memory::keep(memory::STOPPING, &[])?;
     let _no_limit = memory::keep(memory::NO_LIMIT, &[])?;
+    let _files = memory::keep(memory::FILES, &[])?;
     let running_pid = running.as_ref().map(|running| running.process.pid);
     let stand_in = running_pid.and_then(StandInDir::of);
     let _outline = match running_pid.and_then(|pid| memory::find(pid, memory::OUTLINE)) {

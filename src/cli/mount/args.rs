@@ -26,8 +26,8 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
-use crate::store::MountSizes;
 use crate::store::legacy::{TenantMap, TenantRule};
+use crate::store::{MountSizes, Outline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{Occasion, Situation};
 
@@ -500,7 +500,12 @@ impl MountArgs {
     }
 
     /// The store's settings and sizes for a daemon. One that `continues` a mount keeps a quota set at run time.
-    pub(super) fn daemon_settings(&self, continues: bool) -> Result<(StoreSettings, MountSizes)> {
+    /// After an outage, only the `last` outline has that quota.
+    pub(super) fn daemon_settings(
+        &self,
+        continues: bool,
+        last: &Outline,
+    ) -> Result<(StoreSettings, MountSizes)> {
         self.min_free_bytes()?;
         let continues = continues && self.drive_fault().is_none();
         let size = self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA);
@@ -510,8 +515,8 @@ impl MountArgs {
             min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)),
             min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
         };
-        let (mut settings, sizes) =
-            (self.store_settings()?, if continues { sizes.continued(&self.store) } else { sizes });
+        let sizes = if continues { sizes.continued(&self.store) } else { sizes }.or_as_in(last.mount_quota());
+        let mut settings = self.store_settings()?;
         // Recovery and the declared tenants are checked against the kept quota.
         if let Some(quota) = sizes.kept_quota {
             settings.quota.size_bytes = Some(bytes_of(quota, || self.disk_bytes())?);
@@ -528,15 +533,15 @@ impl MountArgs {
     }
 
     /// Who keeps the removal requests. Reads the file that says more of it, so it is asked for before the daemon changes
-    /// its directory.
-    pub(super) fn coordinator(&self) -> Result<Coordinator> {
+    /// its directory. A `content` that is given takes the place of the file.
+    pub(super) fn coordinator(&self, content: &mut Option<coordinator::FileContent>) -> Result<Coordinator> {
         let words = self.coordinator.clone().unwrap_or_default();
         let file = self.coordinator_file.as_deref();
         // Only the store's daemon may read a pipe, and it also reports a mistake in the file.
         match self.interim {
             Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
-            Some(_) => Ok(coordinator::read(words, file).unwrap_or(Coordinator::Local)),
-            None => coordinator::read(words, file),
+            Some(_) => Ok(coordinator::read_keeping(words, file, content).unwrap_or(Coordinator::Local)),
+            None => coordinator::read_keeping(words, file, content),
         }
     }
 

@@ -8,6 +8,7 @@ use rustix::process::{Resource, Rlimit};
 use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
+use super::in_force::FilesInForce;
 use super::on_signal::OnSignal;
 use super::options::spelled;
 use super::options::table::{self, Shown};
@@ -49,6 +50,7 @@ struct Limits {
     tenants: PendingTenants,
     users: Result<Users>,
     coordinator: Coordinator,
+    files: FilesInForce,
 }
 
 /// Runs the daemon in this process.
@@ -60,10 +62,11 @@ pub(super) fn serve(
 ) -> Result<()> {
     logging::abort_on_panic();
     let mut start = Start::new(args, reporter)?;
-    let (settings, sizes) = args.daemon_settings(start.continues_mount)?;
+    let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.last_outline())?;
     let settings = StoreSettings { attach: args.attach(&start.place.mountpoint)?, ..settings };
-    let coordinator = args.coordinator()?;
-    let tenants = PendingTenants::of_daemon(args, start.continues_mount);
+    let mut files = FilesInForce::for_start();
+    let coordinator = args.coordinator(&mut files.coordinator)?;
+    let tenants = PendingTenants::of_daemon(args, start.continues_mount, &mut files.tenants);
     // A port that is taken is found out before the store is touched, unless an interim daemon may need it first.
     let metrics = if start.waits_for_turn { None } else { listen(args)? };
     raise_file_limit();
@@ -77,12 +80,14 @@ pub(super) fn serve(
     let served = start.open(&settings, &coordinator)?;
     // Not before: a file that was to be read may be one of them.
     inherited.close();
-    let mut limits = Limits { sizes, tenants, users, coordinator };
+    let mut limits = Limits { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
         // The mount must find the tenants that containers have as volumes.
         limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
         limits.sizes = stand_in::SIZES;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
+    } else if start.last_outline().is_of_another(served.removals().store()) {
+        limits.tenants.note_new_store();
     }
     let daemon =
         Daemon { args, reporter, place: &start.place, served: &served, outline: start.outline.clone() };
@@ -225,11 +230,14 @@ impl Daemon<'_> {
             store: Arc::clone(self.store()),
             declarer: mount.tenant_declarer(),
             coordinator: limits.coordinator,
-            text: limits.tenants.text.take(),
+            files: limits.files,
         };
         limits.tenants.apply(self.store(), false)?;
         self.store().set_mount_sizes(limits.sizes);
         self.store().start_keeper()?;
+        if self.args.handed.is_some() {
+            in_place.files.keep();
+        }
         Ok(in_place)
     }
 

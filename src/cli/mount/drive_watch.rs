@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 use super::drive_check::{Check, Drive, HangClock};
 use super::outline_file::OutlineFile;
 use crate::channels::pipe::Ready;
-use crate::channels::signals;
 use crate::error::Result;
 use crate::os::Timespec;
 use crate::store::{Store, StoreRoot};
@@ -101,7 +100,7 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
 
-/// Asks the supervisor for a new daemon once the drive works, and tells `stand_in` why it does not. The drive is tried only
+/// Makes way for a new daemon once the drive works, and tells `stand_in` why it does not. The drive is tried only
 /// after `pause`, unless somebody has unmounted or replaced it.
 pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>) -> Result<()> {
     let supervisor = supervised::supervisor()?;
@@ -110,9 +109,8 @@ pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>)
         let stand_in = stand_in.upgrade();
         stand_in.as_ref().and_then(|it| it.missing_drive()).is_some_and(|drive| drive.note_cause(cause))
     };
-    let report = note.clone();
     let report = move |cause: &str| {
-        if report(cause) {
+        if note(cause) {
             log::error!("the mount still serves without its drive: {cause}");
         }
     };
@@ -129,9 +127,8 @@ pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>)
                 report(&cause);
             } else if Instant::now() >= due {
                 due = Instant::now() + RETRY_PAUSE;
-                note("the drive works, but no new daemon has taken the mount over yet (the log says why)");
-                if let Err(e) = supervisor.signal(signals::HAND_OVER) {
-                    log::error!("cannot ask for a daemon that uses the drive: {e}");
+                if let Err(e) = supervised::make_way() {
+                    report(&format!("the drive works, but {e}"));
                 }
             }
         }

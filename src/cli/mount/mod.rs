@@ -8,6 +8,7 @@ mod dead_mounts;
 mod drive;
 pub(super) mod drive_check;
 mod drive_watch;
+mod in_force;
 pub(super) mod logging;
 mod on_signal;
 pub(super) mod options;
@@ -47,6 +48,7 @@ use crate::supervision::serving::{Obstacle, Occasion, Server, Situation, choose}
 use crate::supervision::setup::Setup;
 use crate::supervision::supervisor;
 use args::MountArgs;
+use in_force::FilesInForce;
 use options::spelled;
 use outline_file::OutlineFile;
 use reporter::Reporter;
@@ -159,10 +161,12 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
 fn try_out(args: &MountArgs) -> Result<()> {
     let look = || StoreRoot::probe_disk(&args.store).and_then(|()| StoreRoot::look(&args.store));
     let storage = (!needs_no_store(args)?).then(look).transpose()?;
-    tenants::read(args)?;
+    if !in_force::is_recovery() {
+        tenants::read(args)?;
+    }
     args.attach(&args.mountpoint)?;
     logging::open_file(args)?;
-    match (args.coordinator()?, storage) {
+    match (args.coordinator(&mut FilesInForce::for_start().coordinator)?, storage) {
         (Coordinator::Etcd(settings), Some(storage)) => EtcdLedger::new(&settings)?.try_out(storage),
         _ => Ok(()),
     }

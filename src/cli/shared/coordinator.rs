@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
+use serde::{Deserialize, Serialize};
 
 use crate::cli::cannot;
 use crate::config::{Again, Coordinator, CoordinatorWords};
@@ -46,14 +47,38 @@ impl TypedValueParser for WordsParser {
     }
 }
 
+/// What the coordinator's file held when it was read.
+#[derive(Serialize, Deserialize)]
+pub(in crate::cli) struct FileContent {
+    text: Vec<u8>,
+    mode: u32,
+}
+
+impl FileContent {
+    fn read(path: &Path) -> Result<FileContent> {
+        let text = std::fs::read(path).map_err(cannot("read", path))?;
+        let mode = std::fs::metadata(path).map_err(cannot("read", path))?.permissions().mode();
+        Ok(FileContent { text, mode })
+    }
+}
+
 /// The coordinator that these words and the file make, by paths that mean the same from everywhere.
 ///
 /// # Errors
 /// [`Kind::Invalid`] where they make none; [`Kind::AccessDenied`] for a file with a password that others may read.
 pub(in crate::cli) fn read(words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
+    read_keeping(words, file, &mut None)
+}
+
+/// Like [`read`], but reads the file only if `content` is empty, and leaves its content there.
+pub(in crate::cli) fn read_keeping(
+    words: CoordinatorWords,
+    file: Option<&Path>,
+    content: &mut Option<FileContent>,
+) -> Result<Coordinator> {
     let absolute = |path: &PathBuf| std::path::absolute(path).map_err(cannot("find", path));
     let file = file.map(Path::to_owned).or_else(|| words.file()).as_ref().map(absolute).transpose()?;
-    let mut coordinator = read_once(words.clone(), file.as_deref())?;
+    let mut coordinator = read_once(words.clone(), file.as_deref(), content)?;
     if let Coordinator::Etcd(settings) = &mut coordinator {
         if let Some(tls) = &mut settings.tls {
             tls.ca = absolute(&tls.ca)?;
@@ -65,7 +90,7 @@ pub(in crate::cli) fn read(words: CoordinatorWords, file: Option<&Path>) -> Resu
         let tls = settings.tls.clone();
         settings.again = file.as_deref().is_none_or(is_lasting).then(|| {
             Again::new(move || {
-                let mut again = read_once(words.clone(), file.as_deref())?;
+                let mut again = read_once(words.clone(), file.as_deref(), &mut None)?;
                 if let Coordinator::Etcd(settings) = &mut again {
                     settings.tls.clone_from(&tls);
                 }
@@ -87,16 +112,20 @@ pub(in crate::cli) fn can_be_read_twice(words: &CoordinatorWords, file: Option<&
     file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_lasting(&path))
 }
 
-fn read_once(mut words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
+fn read_once(
+    mut words: CoordinatorWords,
+    file: Option<&Path>,
+    content: &mut Option<FileContent>,
+) -> Result<Coordinator> {
     let of_file = |e: Error| match file {
         Some(path) => e.context(path.display()),
         None => e,
     };
     if let Some(path) = file {
-        let text = std::fs::read(path).map_err(cannot("read", path))?;
-        words.add_file(&text).map_err(of_file)?;
-        let mode = std::fs::metadata(path).map_err(cannot("read", path))?.permissions().mode();
-        if words.has_secret() && mode & 0o077 != 0 {
+        let known = content.take().map_or_else(|| FileContent::read(path), Ok)?;
+        let content = content.insert(known);
+        words.add_file(&content.text).map_err(of_file)?;
+        if words.has_secret() && content.mode & 0o077 != 0 {
             let sentence = format!(
                 "{} holds a password and others may read it: chmod 600 {}",
                 path.display(),

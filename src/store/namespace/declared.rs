@@ -88,6 +88,18 @@ impl TenantSettings {
         })
     }
 
+    /// The part of a declaration that these settings still follow. The limits count as a whole.
+    pub(crate) fn followed(self, declared: &DeclaredSettings) -> DeclaredSettings {
+        let has_limits = self.limits.with(declared) == self.limits;
+        DeclaredSettings {
+            uid: declared.uid.filter(|uid| *uid == self.uid),
+            gid: declared.gid.filter(|gid| *gid == self.gid),
+            mode: declared.mode.filter(|mode| *mode == self.mode),
+            keeps_directories: declared.keeps_directories,
+            ..if has_limits { *declared } else { DeclaredSettings::default() }
+        }
+    }
+
     /// These settings, overridden by the declared ones.
     pub(crate) fn with(self, declared: &DeclaredSettings) -> TenantSettings {
         TenantSettings {

@@ -34,11 +34,17 @@ pub(crate) struct Outline {
     directories: BTreeMap<String, Directory>,
     /// The generation of each tenant's latest removal, also of a deleted tenant. The empty name has the global one.
     removals: BTreeMap<String, u64>,
+    /// The store's quota with the `--size` that it overrides. It lasts only as long as the mount.
+    mount_quota: String,
 }
 
 impl Outline {
     pub(crate) fn is_empty(&self) -> bool {
         self.directories.is_empty()
+    }
+
+    pub(crate) fn mount_quota(&self) -> &str {
+        &self.mount_quota
     }
 
     /// The directories with their paths, parents first.
@@ -95,7 +101,7 @@ impl Outline {
     pub(crate) fn saved_in(store: &Path) -> Outline {
         let text =
             Dir::open_root(store).and_then(|root| read_root_file(&root, layout::OUTLINE, "the outline"));
-        Outline::parse(&text.ok().flatten().unwrap_or_default())
+        Outline { mount_quota: String::new(), ..Outline::parse(&text.ok().flatten().unwrap_or_default()) }
     }
 
     /// Reads the tenants of a store that another process has locked. A tenant keeps the directories that it has in this
@@ -125,7 +131,12 @@ impl Outline {
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
-        Ok(Some(Outline { storage_id, directories, removals: self.removals.clone() }))
+        Ok(Some(Outline {
+            storage_id,
+            directories,
+            removals: self.removals.clone(),
+            mount_quota: self.mount_quota.clone(),
+        }))
     }
 }
 
@@ -138,6 +149,7 @@ impl Store {
             .note_removals(self.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)));
         outline.note_removals(self.storage().applied().scopes());
         outline.note_removals(self.storage().removals_before_joining().scopes());
+        outline.mount_quota = self.capacity().mount_quota().unwrap_or_else(|| last.mount_quota.clone());
         let mut room = MOST_DIRECTORIES;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);

@@ -31,12 +31,21 @@ impl MountSizes {
     pub(crate) fn continued(self, store: &Path) -> MountSizes {
         let read = || {
             let data = Dir::open_root(store).ok()?.open_dir(layout::DATA).ok()?;
-            let text = String::from_utf8(os::xattr_get(&data, XATTR, 64).ok()??).ok()?;
-            let (quota, size) = text.split_once(' ')?;
-            let quota = parse_disk_amount(quota).ok().filter(|quota| *quota != DiskAmount::Bytes(0))?;
-            (parse_disk_amount(size).ok()? == self.size).then_some(quota)
+            self.quota_in(&String::from_utf8(os::xattr_get(&data, XATTR, 64).ok()??).ok()?)
         };
         MountSizes { kept_quota: read(), ..self }
+    }
+
+    /// Adds the quota in a text of [`Capacity::mount_quota`], unless one is kept already.
+    pub(crate) fn or_as_in(self, text: &str) -> MountSizes {
+        let quota = self.quota_in(text).filter(|quota| *quota != self.size);
+        MountSizes { kept_quota: self.kept_quota.or(quota), ..self }
+    }
+
+    fn quota_in(&self, text: &str) -> Option<DiskAmount> {
+        let (quota, size) = text.split_once(' ')?;
+        let quota = parse_disk_amount(quota).ok().filter(|quota| *quota != DiskAmount::Bytes(0))?;
+        (parse_disk_amount(size).ok()? == self.size).then_some(quota)
     }
 }
 
@@ -104,6 +113,12 @@ impl Capacity<'_> {
     pub(in crate::store) fn quota_setting(&self) -> (DiskAmount, u64) {
         let sizes = self.state.sizes.lock();
         (sizes.quota, sizes.disk_bytes)
+    }
+
+    /// The quota and the `--size` in the form of the attribute. `None` if the store is not mounted.
+    pub(in crate::store) fn mount_quota(&self) -> Option<String> {
+        let sizes = self.state.sizes.lock();
+        sizes.option.map(|size| format!("{} {size}", sizes.quota))
     }
 
     /// Brings the quota and `--min-free` up to date with the size of the filesystem and with the reserves.

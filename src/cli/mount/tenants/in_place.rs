@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::channels::lock_file::ProgressNote;
 use crate::channels::mailbox::{Answer, Mailbox};
+use crate::cli::mount::in_force::FilesInForce;
 use crate::cli::mount::reporter::Reporter;
 use crate::config::{Coordinator, TenantsFile};
 use crate::error::Result;
@@ -20,8 +21,7 @@ pub(in crate::cli::mount) struct InPlace {
     pub(in crate::cli::mount) store: Arc<Store>,
     pub(in crate::cli::mount) declarer: TenantDeclarer,
     pub(in crate::cli::mount) coordinator: Coordinator,
-    /// The text of the tenants file when it was last read.
-    pub(in crate::cli::mount) text: Option<String>,
+    pub(in crate::cli::mount) files: FilesInForce,
 }
 
 impl InPlace {
@@ -42,13 +42,13 @@ impl InPlace {
         let Ok((args, _)) = parsed else { return Ok(Answer::NeedsHandOver) };
         // Only a start reads these files.
         let has_same_files = is_same_file(installed, OWN_PROGRAM)
-            && args.coordinator().is_ok_and(|coordinator| coordinator == self.coordinator)
+            && args.coordinator(&mut None).is_ok_and(|coordinator| coordinator == self.coordinator)
             && !reporter.has_lost_log_file()
             && self.store.settings().attach.is_none();
         let file = if has_same_files { super::read(&args)? } else { None };
         match file {
             Some(file)
-                if self.text.as_ref() != Some(&file.text)
+                if self.files.tenants.as_ref() != Some(&file.text)
                     || self.store.differs_from(&file).unwrap_or(false) =>
             {
                 self.apply(file).map(|()| Answer::Applied)
@@ -64,7 +64,9 @@ impl InPlace {
         self.store.check_declared_reserves(&file)?;
         self.declarer.declare(&file)?;
         log::info!("applied the tenants file {}", file.path.display());
-        self.text = Some(file.text);
+        super::keep_for_store(&self.store, &file);
+        self.files.tenants = Some(file.text);
+        self.files.keep();
         Ok(())
     }
 }

@@ -1,18 +1,21 @@
 //! `--tenants`: which daemons apply the file, and what a mistake in it does.
 //!
 //! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not apply it:
-//! the store has the settings, and the file may be half edited.
+//! the store has the settings, and the file may be half edited. What was applied only to a stand-in is applied to the store when
+//! that returns.
 
 pub(super) mod in_place;
 
 use super::args::MountArgs;
+use super::stand_in;
 use crate::channels::launch::{self, APPLIES_TENANTS};
+use crate::channels::stand_in::StandInDir;
 use crate::cli::complain;
 use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
-use crate::store::namespace::declared::check_for_empty_store;
+use crate::store::namespace::declared::{TenantSettings, check_for_empty_store};
 
 /// Reads the file, and checks what can be checked without opening the store.
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
@@ -40,31 +43,60 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
     Ok(file)
 }
 
+/// If the file was applied to a stand-in, keeps it there for the store.
+fn keep_for_store(applied_to: &Store, file: &TenantsFile) {
+    let dir = applied_to.is_stand_in().then(|| StandInDir::of(std::process::id())).flatten();
+    if let Some(Err(e)) = dir.map(|dir| dir.keep_tenants(&file.text)) {
+        log::error!("{e} (reload once the store serves)");
+    }
+}
+
 /// The file that a starting daemon has yet to apply.
 pub(super) struct PendingTenants {
     file: Result<Option<TenantsFile>>,
-    pub(super) text: Option<String>,
     /// `None` under a supervisor of version 0.3, which does not tell a reload from a restart. The mount must survive the latter.
     applies: Option<bool>,
     /// Whether the mount goes on with its old daemon if this one fails.
     continues_mount: bool,
+    /// The stand-in that this daemon follows.
+    stand_in: Option<StandInDir>,
+    /// The file is in force, but the store has not got it.
+    is_owed: bool,
 }
 
 impl PendingTenants {
-    pub(super) fn of_daemon(args: &MountArgs, continues_mount: bool) -> PendingTenants {
+    /// A text `in_force` takes the place of the file. It is set to the text that this daemon uses.
+    pub(super) fn of_daemon(
+        args: &MountArgs,
+        continues_mount: bool,
+        in_force: &mut Option<String>,
+    ) -> PendingTenants {
         let applies = match args.connection() {
             Some(_) => launch::flag(APPLIES_TENANTS),
             None => Some(true),
         };
-        let file = read(args);
-        let text = file.iter().flatten().next().map(|file| file.text.clone());
-        PendingTenants { file, text, applies, continues_mount }
+        let stand_in = (applies == Some(false)).then(stand_in::of_supervisor).flatten();
+        let owed = stand_in.as_ref().and_then(StandInDir::tenants);
+        let is_owed = owed.is_some();
+        let file = match (&args.tenants, in_force.take().or(owed)) {
+            (Some(path), Some(text)) => TenantsFile::parse(path, &text).map(Some),
+            _ => read(args),
+        };
+        *in_force = file.iter().flatten().next().map(|file| file.text.clone());
+        PendingTenants { file, applies, continues_mount, stand_in, is_owed }
+    }
+
+    /// Notes that the store is another one than the last, as after a drive's replacement.
+    pub(super) fn note_new_store(&mut self) {
+        self.is_owed = true;
     }
 
     /// Only the first call does anything. `lacks_settings` says that `store` is a stand-in which knows nothing of the real one.
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
-        if self.applies == Some(false) && !lacks_settings {
+        let stand_in = self.stand_in.take();
+        let needs_file = if store.is_stand_in() { lacks_settings && !self.is_owed } else { self.is_owed };
+        if self.applies == Some(false) && !needs_file {
             file.iter().flatten().for_each(|file| store.note_declared(file));
             return Ok(());
         }
@@ -73,7 +105,15 @@ impl PendingTenants {
             if self.continues_mount {
                 store.check_declared_reserves(&file)?;
             }
-            store.declare_tenants(&file, &|_, _| {})
+            match stand_in.filter(|_| !store.is_stand_in()) {
+                Some(stand_in) => {
+                    store.declare_tenants(&as_followed_by(&file, &stand_in)?, &|_, _| {})?;
+                    store.note_declared(&file);
+                }
+                None => store.declare_tenants(&file, &|_, _| {})?,
+            }
+            keep_for_store(store, &file);
+            Ok(())
         };
         match file.and_then(|file| file.map_or(Ok(()), declare)) {
             Err(e) if self.applies != Some(true) => {
@@ -85,4 +125,15 @@ impl PendingTenants {
             applied => applied,
         }
     }
+}
+
+/// The file without the settings that somebody has changed in the stand-in since it was applied.
+fn as_followed_by(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
+    let mut followed = TenantsFile::parse(&file.path, &file.text)?;
+    for declared in &mut followed.tenants {
+        if let Ok(now) = TenantSettings::stored(&stand_in.path(), &declared.tenant) {
+            declared.settings = now.followed(&declared.settings);
+        }
+    }
+    Ok(followed)
 }

@@ -1,0 +1,46 @@
+//! Keeps the content of the tenants file and of the coordinator's file in the supervisor's memory.
+//!
+//! A daemon that nobody asked for starts from there, so it applies no pending edit and is not stopped by a mistake.
+//! A supervisor up to version 0.7 keeps nothing, and its daemons read the files.
+
+use std::os::unix::fs::FileExt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::channels::launch::{self, APPLIES_TENANTS};
+use crate::channels::memory;
+use crate::cli::shared::coordinator::FileContent;
+use crate::os;
+use crate::supervision::supervised;
+
+/// The files as the last mount, reload or take-over has read them. Daemons of different releases exchange this as JSON.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct FilesInForce {
+    pub(super) tenants: Option<String>,
+    pub(super) coordinator: Option<FileContent>,
+}
+
+/// Whether this process replaces a daemon without anybody's request, or tries that out.
+pub(super) fn is_recovery() -> bool {
+    launch::flag(APPLIES_TENANTS) == Some(false)
+}
+
+impl FilesInForce {
+    /// What this start uses in place of the files. It is empty unless the start is a recovery.
+    pub(super) fn for_start() -> FilesInForce {
+        let file = is_recovery().then(|| supervised::file_of_supervisor(memory::FILES)).flatten();
+        let text = file.and_then(|file| os::read_all(&file).ok()).unwrap_or_default();
+        // The rest of a longer text may follow.
+        let first = serde_json::Deserializer::from_slice(&text).into_iter().next();
+        first.and_then(|parsed| parsed.ok()).unwrap_or_default()
+    }
+
+    /// Leaves the files with the supervisor, for the next daemon.
+    pub(super) fn keep(&self) {
+        let Some(file) = supervised::file_of_supervisor(memory::FILES) else { return };
+        if let Err(e) = file.write_all_at(&serde_json::to_vec(self).unwrap_or_default(), 0) {
+            log::warn!("cannot save the settings in force for the next daemon: {e}");
+        }
+    }
+}
