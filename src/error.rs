@@ -81,6 +81,7 @@ pub struct Error {
     context: Cow<'static, str>,
     source: Option<io::Error>,
     remedy: Remedy,
+    is_of_coordinator: bool,
 }
 
 /// What can still make a failed request succeed. It is no [`Kind`], since users of the crate match those exhaustively.
@@ -97,7 +98,7 @@ enum Remedy {
 impl Error {
     /// An error of `kind`; `context` is the sentence a person reads.
     pub fn new(kind: Kind, context: impl Into<Cow<'static, str>>) -> Self {
-        Error { kind, context: context.into(), source: None, remedy: Remedy::None }
+        Error { kind, context: context.into(), source: None, remedy: Remedy::None, is_of_coordinator: false }
     }
 
     /// ENOENT for a key.
@@ -120,6 +121,15 @@ impl Error {
         Error { remedy: Remedy::Repeat, ..self }
     }
 
+    /// The same error, as a refusal or a failure of a fleet's coordinator.
+    pub(crate) fn of_coordinator(self) -> Self {
+        Error { is_of_coordinator: true, ..self }
+    }
+
+    pub(crate) fn is_of_coordinator(&self) -> bool {
+        self.is_of_coordinator
+    }
+
     pub(crate) fn is_repeatable(&self) -> bool {
         self.remedy == Remedy::Repeat
     }
@@ -132,7 +142,13 @@ impl Error {
     pub fn os(context: impl Into<Cow<'static, str>>, source: impl Into<io::Error>) -> Self {
         let source = source.into();
         let kind = kind_of_errno(source.raw_os_error().unwrap_or(libc::EIO));
-        Error { kind, context: context.into(), source: Some(source), remedy: Remedy::None }
+        Error {
+            kind,
+            context: context.into(),
+            source: Some(source),
+            remedy: Remedy::None,
+            is_of_coordinator: false,
+        }
     }
 
     /// The same error, said of something, where it does not name that itself.

@@ -11,6 +11,7 @@ put() { head -c 1M /dev/zero > $V/$1; }
 is_back() { timeout 60 sh -c "until $F status $R; do sleep 0.1; done" > /dev/null; }
 bare() { $F mount $S $R --preset engines --no-keep-awake --require-drive $W/disk --serve-without-drive --log-file $W/log "$@"; }
 is_away() { timeout 60 sh -c "until $F status $R | grep -q 'missing for.*$1'; do sleep 0.1; done"; }
+is_unused() { timeout 60 sh -c "until $F status $R | grep -q 'unused for.*$1'; do sleep 0.1; done"; }
 free_drive() { timeout 60 sh -c 'until umount disk; do sleep 0.1; done'; }
 new_drive() { rm img; truncate -s $1 img; mkfs.ext4 -q -m 0 -b 4096 img; mount -o loop img disk; }
 "#;
@@ -71,7 +72,7 @@ fn volumes_survive_a_drive_that_dies_and_a_smaller_one_without_any_command() {
            mount -o remount,abort disk; fails 1 'Read-only|Input/output' put block; is_away 'has failed'; shown | diff before -
            fails 1 'No such device' touch $V/config; fails 1 'No such device' rm -rf $V/rank; free_drive; new_drive 64M; is_back
            put rank/block; shown | diff before -; grep 'team gets no reserve' log
-           rm -rf $S/data $S/FENCEFS; is_away FENCEFS; [ -e $S/ledger.redb ]
+           rm -rf $S/data $S/FENCEFS; is_unused FENCEFS; [ -e $S/ledger.redb ]
            rm -rf $S; bare --reload; put rank/block; stop $!; $F umount $R"#,
     );
 }
@@ -111,7 +112,7 @@ fn a_deleted_store_is_reported() {
 #[test]
 fn a_store_that_does_not_open_is_kept_and_stops_no_mount() {
     without_drive(
-        r#"start; $F umount $R; rm $S/ledger.redb; start; is_away ledger; $F umount $R; [ -d $S/data/t/team ]; free_drive
+        r#"start; $F umount $R; rm $S/ledger.redb; start; is_unused ledger; $F umount $R; [ -d $S/data/t/team ]; free_drive
            start; container $R/team; mount -o loop img disk
            timeout 60 sh -c "until grep -q 'disk_error.*ledger' $R/.fencefs/status; do sleep 0.1; done"
            mkdir /proc/$!/root/$W/volume/model
@@ -161,5 +162,33 @@ fn a_mistake_in_the_file_of_the_coordinator_does_not_stop_a_recovery() {
     without_drive(
         r#"echo coordinator=local > fleet; start --coordinator-file $W/fleet; echo mistake >> fleet
            mount -o remount,abort disk; is_away 'has failed'; free_drive; mount -o loop img disk; is_back; $F umount $R"#,
+    );
+}
+
+#[test]
+fn the_cause_of_a_stand_in_chooses_the_metric_and_the_cure() {
+    without_drive(
+        r#"blames() {
+               $F status $R --json > said || true; grep "\"stand_in_cause\": *\"$1\"" said
+               [ "$(grep '^fencefs_stand_in.* 1$' $R/.fencefs/metrics)" = "fencefs_stand_in{cause=\"$1\"} 1" ]
+               fails 1 "cure: .*$2" $F doctor $R --user 2000; no_match -E '^[a-z]+ +(fleet|access|drive) ' said
+           }
+           spares_drive() {
+               no_match replacing said; no_match fencefs_drive_missing $R/.fencefs/metrics
+               fails 1 'without its store' $F remove-all $R --global; $F umount $R
+           }
+           bare; $F umount $R; chmod 666 $S/FENCEFS; bare; blames store 'the drive works'; spares_drive; chmod 600 $S/FENCEFS
+           printf 'coordinator=etcd://127.0.0.1:1/kv\nca=%s\n' $W/img > fleet; : > empty.pem; sed -i "s,$W/img,$W/empty.pem," fleet
+           bare --coordinator-file $W/fleet; blames coordinator etcd; spares_drive
+           free_drive; rmdir disk; bare 2> warned; no_match 'is created' warned; blames drive replacing; $F umount $R"#,
+    );
+}
+
+#[test]
+fn the_doctor_checks_its_caller_in_a_user_namespace() {
+    without_drive(
+        r#"if unshare -Urm test -w /dev/fuse; then
+               unshare -Urm sh -ec "$F mount $S $R; $F doctor $M > said || true; $F umount $R"; grep '^ok  *access' said
+           fi"#,
     );
 }

@@ -8,6 +8,12 @@ tests:
       - {series: 'fencefs_disk_errors_total{instance="dead",errno="EIO"}', values: 0+9x20}
       - {series: 'fencefs_disk_up{instance="driveless"}', values: 0x20}
       - {series: 'fencefs_drive_missing{instance="driveless",drive="/srv/kv"}', values: 1x20}
+      - {series: 'fencefs_stand_in{instance="driveless",cause="drive"}', values: 1x20}
+      - {series: 'fencefs_stand_in{instance="dead",cause="store"}', values: 0x20}
+      - {series: 'fencefs_disk_up{instance="damaged"}', values: 0x20}
+      - {series: 'fencefs_stand_in{instance="damaged",cause="store"}', values: 1x20}
+      - {series: 'fencefs_disk_up{instance="refused"}', values: 0x20}
+      - {series: 'fencefs_stand_in{instance="refused",cause="coordinator"}', values: 1x20}
       - {series: 'fencefs_dead_mount_holders{instance="restarted"}', values: 2x20}
       - {series: 'fencefs_dead_mount_holders{instance="upgraded"}', values: 0x20}
       - {series: 'fencefs_disk_up{instance="flaky"}', values: 1x20}
@@ -52,6 +58,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="FencefsDiskFailed",instance="dead"}', value: 1}
           - {labels: '{alertname="FencefsDriveMissing",instance="driveless"}', value: 1}
+          - {labels: '{alertname="FencefsStoreDoesNotOpen",instance="damaged"}', value: 1}
+          - {labels: '{alertname="FencefsCannotJoinFleet",instance="refused"}', value: 1}
           - {labels: '{alertname="FencefsDeadMountHeld",instance="restarted"}', value: 1}
           - {labels: '{alertname="FencefsDiskErrors",instance="flaky"}', value: 1}
           - {labels: '{alertname="FencefsDiskHangs",instance="hung"}', value: 1}

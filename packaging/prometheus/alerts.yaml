@@ -16,6 +16,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} serves without its drive {{ $labels.drive }}: no value is stored, and removals fail"
           action: "fencefs status MOUNTPOINT says why; repair or replace the drive and mount it; engines need no restart"
+      - alert: FencefsStoreDoesNotOpen
+        expr: fencefs_stand_in{cause=~"store|daemon"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the drive of {{ $labels.instance }} works, but its {{ $labels.cause }} does not: no value is stored, and removals fail"
+          action: "fencefs doctor MOUNTPOINT names the cause and the cure; engines need no restart"
+      - alert: FencefsCannotJoinFleet
+        expr: fencefs_stand_in{cause="coordinator"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot join its fleet: no value is stored, and removals fail"
+          action: "fencefs status MOUNTPOINT says why; check etcd, and the mount's address, password and certificates"
       - alert: FencefsDeadMountHeld
         expr: fencefs_dead_mount_holders > 0
         for: 5m
@@ -24,7 +38,7 @@ groups:
           summary: "{{ $value }} containers on {{ $labels.instance }} hold a dead mount, so they have no cache"
           action: "fencefs doctor MOUNTPOINT names them; restart them"
       - alert: FencefsDiskFailed
-        expr: fencefs_disk_up == 0 unless ignoring (drive) fencefs_drive_missing
+        expr: fencefs_disk_up == 0 unless ignoring (drive, cause) (fencefs_drive_missing or fencefs_stand_in == 1)
         labels: {severity: critical}
         annotations:
           summary: "the store's disk on {{ $labels.instance }} has failed: values are misses and puts fail"

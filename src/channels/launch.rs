@@ -20,6 +20,11 @@ pub(crate) const WAITS_FOR_TURN: &str = "FENCEFS_WAIT_FOR_TURN";
 /// The variable that tells a daemon to serve a stand-in. It has the seconds until the drive is tried again, a space and the cause.
 pub(crate) const OUTAGE: &str = "FENCEFS_OUTAGE";
 
+/// How the cause of an outage begins if no daemon of the store starts.
+pub(crate) const NO_DAEMON: &str = "the daemon does not start: ";
+/// How it begins if the drive works, but a part of the store is gone. Every other cause lies in the drive.
+pub(crate) const DAMAGED_STORE: &str = "the store is damaged: ";
+
 /// Why a drive cannot serve.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Outage {

@@ -6,7 +6,7 @@ use super::prometheus::Metrics;
 use crate::channels::lock_file;
 use crate::error::errno_name;
 use crate::os::kernel::{self, Feature};
-use crate::store::Store;
+use crate::store::{StandInCause, Store};
 
 pub(super) fn add(m: &mut Metrics, store: &Store) {
     m.gauges("fencefs_build_info", "Always 1; the label has the daemon's version.")
@@ -27,10 +27,16 @@ pub(super) fn add(m: &mut Metrics, store: &Store) {
     m.gauge("fencefs_store_opening_progress", help, progress.map_or(0, |(_, count)| count));
     let disk = store.disk_status();
     m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());
-    if let Some(drive) = store.missing_drive() {
+    let in_force = store.stand_in_cause();
+    let help = "Whether a stand-in serves for this cause: opening, drive, store, coordinator or daemon.";
+    let mut family = m.gauges("fencefs_stand_in", help);
+    for cause in StandInCause::ALL {
+        family.sample(&[("cause", cause.name())], in_force == Some(cause));
+    }
+    if let Some(drive) = store.missing_drive().filter(|_| in_force == Some(StandInCause::Drive)) {
         m.gauges(
             "fencefs_drive_missing",
-            "Present, and 1, while the mount serves without the drive in the label.",
+            "Present, and 1, while a stand-in serves because the drive in the label is missing, has failed or hangs.",
         )
         .sample(&[("drive", &drive.path)], 1_u64);
     }

@@ -95,11 +95,16 @@ impl Removals {
         progress: &mut dyn FnMut(&str, u64),
         prepare: impl FnOnce(&Arc<Store>, &dyn Fn()) -> Result<()>,
     ) -> Result<Arc<Removals>> {
+        let is_in_fleet = matches!(coordinator, Coordinator::Etcd(_));
+        let of_fleet = |e: Error| if is_in_fleet && !e.is_of_disk() { e.of_coordinator() } else { e };
         let membership = match coordinator {
             Coordinator::Local => None,
             Coordinator::Etcd(settings) => {
                 let storage = Arc::clone(root.storage());
-                Some(Membership::new(settings, storage, &root.path, kernel::boot_id().trim())?)
+                Some(
+                    Membership::new(settings, storage, &root.path, kernel::boot_id().trim())
+                        .map_err(of_fleet)?,
+                )
             }
         };
         let fleet = membership.as_ref().map(|membership| Arc::clone(membership.ledger()));
@@ -110,10 +115,12 @@ impl Removals {
         reached(&*ledger, progress, |progress| match &membership {
             Some(membership) => membership.take_part(progress),
             None => root.storage().take_part(&*ledger),
-        })?;
+        })
+        .map_err(of_fleet)?;
         // What is pending is closed before anybody sees the mount: without this answer there is none.
-        let standing = reached(&*ledger, progress, |_| ledger.standing(root.storage().identity()))?;
-        root.storage().require_no_loss(&*ledger, &standing)?;
+        let standing =
+            reached(&*ledger, progress, |_| ledger.standing(root.storage().identity())).map_err(of_fleet)?;
+        root.storage().require_no_loss(&*ledger, &standing).map_err(of_fleet)?;
         root.storage().note_asked(&standing)?;
         if let Some(fleet) = &fleet {
             root.storage().note_removals_before_joining(fleet.removals_before_joining());

@@ -131,6 +131,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         disk_failures: disk.failures,
         missing_drive: store.missing_drive().map(|drive| drive.path.clone()),
         stand_in: stand_in_reason(store, tenant.is_none()),
+        stand_in_cause: store.stand_in_cause().map(|cause| cause.name().to_owned()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
         options: Some(options(removals, tenant.is_some())),

@@ -37,7 +37,7 @@
 
 use super::command::{Command, Line};
 use crate::error::{Error, Kind};
-use crate::store::Store;
+use crate::store::{StandInCause, Store};
 
 /// A FUSE request or a control command.
 #[derive(Debug, Clone, Copy)]
@@ -197,6 +197,10 @@ fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Tr
 /// The error of a command that needs the store.
 pub(super) fn needs_store(store: &Store) -> Error {
     let why = match store.missing_drive() {
+        Some(drive) if drive.cause() != StandInCause::Drive => format!(
+            "the mount serves {}; a stand-in cannot do this, so repeat it once the store serves (fencefs doctor names the cure)",
+            drive.cause().circumstance()
+        ),
         Some(drive) => format!(
             "the drive {} is missing, and may come back with its values; a stand-in cannot do this, so repeat it once the drive is back",
             drive.path

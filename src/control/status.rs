@@ -63,6 +63,7 @@ use serde::{Deserialize, Serialize};
 
 use super::removals::Serving;
 use crate::os::kernel::Feature;
+use crate::store::StandInCause;
 use crate::store::refused_loans::RefusedLoans;
 use crate::store::served::ServedReport;
 use crate::store::sizing::SizingReport;
@@ -151,11 +152,14 @@ pub(crate) struct Status {
     /// How many times the disk has gone from working to failed.
     pub(crate) disk_failures: u64,
     /// The path of the drive while the mount serves without that drive, and otherwise null. `disk_error` then
-    /// says why the drive cannot be used.
+    /// says why the drive cannot be used, and `stand_in_cause` whether the drive itself is at fault.
     pub(crate) missing_drive: Option<String>,
     /// Why a stand-in serves in place of the store, or null. While the store is being opened, it has the
     /// progress.
     pub(crate) stand_in: Option<String>,
+    /// The [cause](../operators.md#serving-without-the-drive) of the stand-in, or null: `opening`, `drive`, `store`,
+    /// `coordinator` or `daemon`.
+    pub(crate) stand_in_cause: Option<String>,
     /// How many values were deleted because a write error or a power loss may have damaged them.
     pub(crate) lost_values: u64,
     /// How many stored files failed validation, and were set aside instead of being served.
@@ -305,6 +309,13 @@ pub(crate) struct FleetHealth {
 }
 
 impl Status {
+    /// Why a stand-in serves after an outage, if one does. A daemon up to version 0.7 blames every outage on the drive.
+    pub(crate) fn outage(&self) -> Option<StandInCause> {
+        let named =
+            StandInCause::ALL.into_iter().find(|cause| Some(cause.name()) == self.stand_in_cause.as_deref());
+        self.missing_drive.as_ref().map(|_| named.unwrap_or(StandInCause::Drive))
+    }
+
     /// The value of a mount option that is in force; empty for a flag.
     pub(crate) fn option(&self, name: &str) -> Option<&str> {
         let mut options =

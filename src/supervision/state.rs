@@ -11,7 +11,7 @@ use std::mem::{replace, take};
 use std::time::Duration;
 
 use super::serving::{Obstacle, RETRY_PAUSE, Server, Situation, choose};
-use crate::channels::launch::Outage;
+use crate::channels::launch::{NO_DAEMON, Outage};
 
 /// How long to wait before the start that follows a second death in a row; each further one doubles it.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -545,7 +545,7 @@ impl State {
         }
         let (pause, what) = (pause_after(self.deaths), end.served.map_or("did not start", |_| "died"));
         if self.is_out_of_patience() {
-            let cause = format!("the daemon does not start: {}", end.cause);
+            let cause = format!("{NO_DAEMON}{}", end.cause);
             self.outage.get_or_insert(Outage { cause, pause: RETRY_PAUSE });
         }
         let complaint = (self.deaths > 0).then_some(Action::Complain(what, end.cause, pause));

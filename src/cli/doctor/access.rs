@@ -57,6 +57,12 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
     };
     let all = match ask(dirs, user).and_then(|all| with_fs_groups(all, user)) {
         Ok(all) => all,
+        Err(e) if e.kind() == Kind::NotPermitted => {
+            return vec![problem(
+                e.to_string(),
+                "run this as that user, since root may not change its groups here",
+            )];
+        }
         Err(e) => return vec![problem(e.to_string(), "name the mountpoint, or a tenant's directory in it")],
     };
     let exposed = readable_by_others(live, &all);

@@ -9,6 +9,7 @@ use crate::cli::shared::table::{counted, now_ms, since};
 use crate::cli::shared::unit_file;
 use crate::os::kernel::Feature;
 use crate::printable::shell_word;
+use crate::store::StandInCause;
 use crate::store::refused_loans::LoanRefusal;
 use crate::store::status::OPENING;
 
@@ -74,22 +75,45 @@ fn refused_loans(tenant: &str, why: LoanRefusal) -> Finding {
     }
 }
 
+fn stand_in(live: &Live, cause: StandInCause) -> Finding {
+    let why = live.status.stand_in.as_deref().or(live.status.disk_error.as_deref()).unwrap_or_default();
+    let message = format!("the mount serves {}: {why}", cause.circumstance());
+    match cause {
+        StandInCause::Opening => warning(
+            format!("a stand-in serves, since {why}"),
+            "wait; until the store is open, gets miss, puts fail and removals wait",
+        ),
+        StandInCause::Drive => problem(
+            message,
+            "mount the drive, after repairing or replacing it; the mount then uses it, and containers need no restart",
+        )
+        .in_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
+        StandInCause::Store => problem(
+            message,
+            "the drive works, so mend what the message names, and reload; only if a damaged store cannot be restored, delete it",
+        ),
+        StandInCause::Coordinator => problem(
+            message,
+            "check etcd, and the mount's address, password and certificates; then reload, or wait a minute",
+        ),
+        StandInCause::Daemon => {
+            problem(message, "see the log with journalctl -t fencefs; mend the program or its options, and reload")
+                .in_pod("see this pod's log with kubectl logs, and check its memory limit")
+        }
+    }
+}
+
 pub(super) fn state(live: &Live) -> Vec<Finding> {
     let (status, at) = (live.status, shell_word(&live.mount.mountpoint));
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
-        "disk_failed" if status.missing_drive.is_some() => problem(
-            format!("the mount serves without its drive: {}", status.disk_error.as_deref().unwrap_or_default()),
-            "mount the drive, after repairing or replacing it, or restore or delete a damaged store; the mount then uses it, and containers need no restart",
-        )
-        .in_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
-        "disk_failed" => problem(
-            format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
-            "see the kernel's log; unmount, repair or replace the drive, and mount again",
-        ),
-        OPENING => warning(
-            format!("a stand-in serves, since {}", status.stand_in.as_deref().unwrap_or_default()),
-            "wait; until the store is open, gets miss, puts fail and removals wait",
-        ),
+        "disk_failed" => match status.outage() {
+            Some(cause) => stand_in(live, cause),
+            None => problem(
+                format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
+                "see the kernel's log; unmount, repair or replace the drive, and mount again",
+            ),
+        },
+        OPENING => stand_in(live, StandInCause::Opening),
         "failed" => problem(
             "a removal has failed",
             format!("fencefs requests {at} says why; mend that, then fencefs retry {at}"),

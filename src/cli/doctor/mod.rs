@@ -98,13 +98,14 @@ fn examine(
         if live.status.state.as_deref() == Some(crate::store::status::OPENING) {
             return object;
         }
+        if live.status.outage().is_some() {
+            report.add("options", daemon::options(live));
+            return object;
+        }
         report.add("fleet", fleet::absent_stores(live));
         report.add("options", daemon::options(live));
     }
-    // The check of the state reports a missing drive.
-    let has_drive = status.as_ref().is_none_or(|status| status.missing_drive.is_none());
-    let disk = has_drive.then(|| read_disk(&mount.source));
-    let disk = disk.and_then(|read| read.map_err(|finding| report.add("drive", [finding])).ok());
+    let disk = read_disk(&mount.source).map_err(|finding| report.add("drive", [finding])).ok();
     if let Some(disk) = &disk {
         report.add("drive", capacity::drive(mounts, &mount.source, disk, live.as_ref()));
     }

@@ -66,7 +66,11 @@ pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
     let as_user = || {
         if geteuid().is_root() {
             let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
-            set_thread_groups(&user.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+            match set_thread_groups(&user.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>()) {
+                // A user namespace may forbid the call even to root, who needs it only to check somebody else.
+                Err(rustix::io::Errno::PERM) if uid.is_root() => {}
+                set => set?,
+            }
             set_thread_res_gid(gid, gid, gid)?;
             set_thread_res_uid(uid, uid, uid)?;
         }

@@ -18,10 +18,11 @@ use std::time::{Duration, Instant};
 
 use super::drive_check::{Check, Drive, HangClock};
 use super::outline_file::OutlineFile;
+use crate::channels::launch::DAMAGED_STORE;
 use crate::channels::pipe::Ready;
 use crate::error::Result;
 use crate::os::Timespec;
-use crate::store::{Store, StoreRoot};
+use crate::store::{StandInCause, Store, StoreRoot};
 use crate::supervision::serving::RETRY_PAUSE;
 use crate::supervision::supervised;
 use crate::sync::spawn;
@@ -93,7 +94,7 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
     }
     let store = store?;
     if let Err(e) = store.require_parts() {
-        return Some(e.to_string());
+        return Some(format!("{DAMAGED_STORE}{e}"));
     }
     let failure = store.disk_status().failure?;
     let has_lasted = Timespec::now().millis().abs_diff(failure.since_ms) >= FAILURE_MS;
@@ -105,13 +106,13 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
 pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>) -> Result<()> {
     let supervisor = supervised::supervisor()?;
     let stand_in = Arc::downgrade(stand_in);
-    let note = move |cause: &str| {
+    let note = move |cause, why: &str| {
         let stand_in = stand_in.upgrade();
-        stand_in.as_ref().and_then(|it| it.missing_drive()).is_some_and(|drive| drive.note_cause(cause))
+        stand_in.as_ref().and_then(|it| it.missing_drive()).is_some_and(|drive| drive.note_cause(cause, why))
     };
-    let report = move |cause: &str| {
-        if note(cause) {
-            log::error!("the mount still serves without its drive: {cause}");
+    let report = move |cause: StandInCause, why: &str| {
+        if note(cause, why) {
+            log::error!("the mount still serves {}: {why}", cause.circumstance());
         }
     };
     spawn(THREAD, move || {
@@ -123,12 +124,12 @@ pub(super) fn await_return(drive: Drive, pause: Duration, stand_in: &Arc<Store>)
                 last_mount = mounted();
                 due = Instant::now();
             }
-            if let Some(cause) = check_patiently(&drive, &report) {
-                report(&cause);
+            if let Some(why) = check_patiently(&drive, &|why| report(StandInCause::Drive, why)) {
+                report(StandInCause::Drive, &why);
             } else if Instant::now() >= due {
                 due = Instant::now() + RETRY_PAUSE;
                 if let Err(e) = supervised::make_way() {
-                    report(&format!("the drive works, but {e}"));
+                    report(StandInCause::Daemon, &format!("the drive works, but {e}"));
                 }
             }
         }

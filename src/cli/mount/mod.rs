@@ -125,6 +125,9 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
         second_mount::refuse(&place)?;
     }
     check_fuse(args)?;
+    if args.drive_fault().is_none() {
+        underlay::warn_of_missing_parents(&place.store);
+    }
     underlay.prepare(&place, args.seal_mountpoint);
     if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes
         && args.drive_fault().is_none()

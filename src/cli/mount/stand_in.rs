@@ -13,7 +13,7 @@ use crate::config::{Coordinator, DiskAmount, Durability, EtcdSettings, Quota, St
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
-use crate::store::{MissingDrive, MountSizes, Outline, Store, StoreRoot};
+use crate::store::{MissingDrive, MountSizes, Outline, StandInCause, Store, StoreRoot};
 use crate::sync::spawn;
 
 /// The sizes of a stand-in. Its tmpfs is what limits it.
@@ -46,18 +46,21 @@ impl StandIn {
     /// Opens the stand-in for a drive that cannot serve. A new one gets the `outline`.
     pub(super) fn for_drive(
         drive: &Path,
-        cause: &str,
+        cause: StandInCause,
+        why: &str,
         outline: &Outline,
         keep_awake: bool,
     ) -> Result<StandIn> {
         log::error!(
-            "the mount serves without its drive, so it stores no values and refuses removals: {cause}"
+            "the mount serves {}, so it stores no values and refuses removals: {why}",
+            cause.circumstance()
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         store.stand_in_for(MissingDrive::new(
             drive.display().to_string(),
-            cause.to_owned(),
+            cause,
+            why.to_owned(),
             !outline.is_empty(),
         ));
         if let Err(e) = store.adopt_outline(outline, is_new) {

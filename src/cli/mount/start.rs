@@ -18,7 +18,7 @@ use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{MakeDirectory, Takeover};
 use crate::os::mountinfo::MountEntry;
-use crate::store::{NodeId, Outline, ROOT, Store, StoreRoot};
+use crate::store::{NodeId, Outline, ROOT, StandInCause, Store, StoreRoot};
 use crate::supervision::place::MountPaths;
 use crate::supervision::serving::{Obstacle, Occasion, RETRY_PAUSE, Server, Situation, choose};
 use crate::supervision::setup::Audience;
@@ -120,14 +120,19 @@ impl<'a> Start<'a> {
         if self.args.interim.is_some() {
             return self.open_interim(settings.keep_awake);
         }
-        let (obstacle, error, pause) = match self.args.drive_fault() {
+        let (obstacle, cause, error, pause) = match self.args.drive_fault() {
             Some(fault) => {
                 let pause = Outage::of_environment().map_or(Duration::ZERO, |outage| outage.pause);
-                (Obstacle::Drive, Error::new(Kind::Invalid, fault.cause.clone()), pause)
+                (
+                    Obstacle::Drive,
+                    cause_of_outage(&fault.cause),
+                    Error::new(Kind::Invalid, fault.cause.clone()),
+                    pause,
+                )
             }
             None => match self.open_store(settings, coordinator) {
                 Ok(removals) => return Ok(Served::Store(removals)),
-                Err(e) => (obstacle_of(&e), e, RETRY_PAUSE),
+                Err(e) => (obstacle_of(&e), StandInCause::of_error(&e), e, RETRY_PAUSE),
             },
         };
         let (Server::StandIn, Some(drive)) = (choose(self.situation, obstacle), self.drive.clone()) else {
@@ -136,8 +141,13 @@ impl<'a> Start<'a> {
         self.watched = None;
         self.reporter.leave_store_alone();
         self.take_turn()?;
-        let stand_in =
-            StandIn::for_drive(&drive.path, &error.to_string(), &self.last_outline(), settings.keep_awake)?;
+        let stand_in = StandIn::for_drive(
+            &drive.path,
+            cause,
+            &error.to_string(),
+            &self.last_outline(),
+            settings.keep_awake,
+        )?;
         self.make_directories_on_use();
         Ok(Served::WithoutDrive(stand_in, drive, pause))
     }
@@ -242,6 +252,15 @@ impl<'a> Start<'a> {
             }
         };
         self.takeover = self.takeover.take().map(|it| it.keeping_missing(MakeDirectory(Box::new(make))));
+    }
+}
+
+/// Sorts the sentence with which a supervisor, or the check of the drive, keeps this daemon from the store.
+fn cause_of_outage(why: &str) -> StandInCause {
+    match why {
+        _ if why.starts_with(launch::NO_DAEMON) => StandInCause::Daemon,
+        _ if why.starts_with(launch::DAMAGED_STORE) => StandInCause::Store,
+        _ => StandInCause::Drive,
     }
 }
 

@@ -34,9 +34,8 @@ impl Underlay {
         if is_missing(&mountpoint) { std::fs::create_dir_all(mountpoint).map_err(failed) } else { Ok(()) }
     }
 
-    /// Warns of missing parents of the store and of files that the mount hides. With `seal`, the commit seals the mountpoint.
+    /// Warns of files that the mount hides. With `seal`, the commit seals the mountpoint.
     pub(super) fn prepare(&mut self, place: &MountPaths, seal: bool) {
-        warn_of_missing_parents(&place.store);
         let at = place.mountpoint.display();
         let covered = open_covered(&place.mountpoint);
         if covered.as_ref().is_ok_and(has_entries) {
@@ -71,7 +70,8 @@ impl Drop for Underlay {
     }
 }
 
-fn warn_of_missing_parents(store: &Path) {
+/// Warns of the directories above the store that its daemon is about to create.
+pub(super) fn warn_of_missing_parents(store: &Path) {
     let is_missing = |dir: &&Path| matches!(dir.try_exists(), Ok(false));
     if let Some(first) = store.ancestors().skip(1).take_while(is_missing).last() {
         complain(&format!(

@@ -146,7 +146,7 @@ impl Storage {
                 one_line(new)
             ),
             None => format!(
-                "start the daemon on host {host}, or let it reach etcd; only if its store will never return, run: {forget}"
+                "start the daemon on host {host}, or run fencefs doctor there if a stand-in serves or etcd is out of reach; only if its store will never return, run: {forget}"
             ),
         }
     }

@@ -29,6 +29,7 @@ use crate::control::status::{AttachedEntry, FleetHealth, Status, TenantEntry};
 use crate::error::{Error, Kind, Result};
 use crate::long_step::Phase;
 use crate::printable::one_line;
+use crate::store::StandInCause;
 use crate::store::status::DISK_FAILED;
 use crate::workers::KeepAwake;
 
@@ -181,7 +182,12 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     row("stand-in", opening.map(|why| format!("{why}; until then gets miss, puts fail and removals wait")));
     let failure = |cause| {
         let since = ago(status.disk_error_ms).unwrap_or_default();
-        match status.missing_drive {
+        match status.outage() {
+            Some(outage) if outage != StandInCause::Drive => format!(
+                "unused for {since}, since the mount serves {}: {cause}; no value is stored, and removals fail. \
+                 fencefs doctor names the cure",
+                outage.circumstance()
+            ),
             Some(_) => format!(
                 "missing for {since}: {cause}; no value is stored, and removals fail. The mount uses the drive once it is back"
             ),

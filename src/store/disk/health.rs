@@ -17,6 +17,7 @@ use super::superseded::OpeningStore;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Timespec};
+use crate::store::report::stand_in_cause::StandInCause;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
@@ -40,29 +41,35 @@ pub(crate) struct DiskFailure {
     pub(crate) since_ms: u64,
 }
 
-/// The drive that a store in memory stands in for.
+/// The drive that a store in memory stands in for. It may be sound, if the cause lies elsewhere.
 #[derive(Debug)]
 pub(crate) struct MissingDrive {
     /// Where the drive should be mounted.
     pub(crate) path: String,
     /// Whether the store has served this mount, so that the stand-in has its tenants' epochs.
     pub(crate) knows_epochs: bool,
-    failure: Mutex<DiskFailure>,
+    failure: Mutex<(StandInCause, DiskFailure)>,
 }
 
 impl MissingDrive {
-    pub(crate) fn new(path: String, cause: String, knows_epochs: bool) -> MissingDrive {
-        let failure = DiskFailure { errno: libc::ENODEV, cause, since_ms: Timespec::now().millis() };
-        MissingDrive { path, knows_epochs, failure: Mutex::new(failure) }
+    pub(crate) fn new(path: String, cause: StandInCause, why: String, knows_epochs: bool) -> MissingDrive {
+        let failure = DiskFailure { errno: libc::ENODEV, cause: why, since_ms: Timespec::now().millis() };
+        MissingDrive { path, knows_epochs, failure: Mutex::new((cause, failure)) }
     }
 
     pub(in crate::store) fn failure(&self) -> DiskFailure {
-        self.failure.lock().clone()
+        self.failure.lock().1.clone()
+    }
+
+    pub(crate) fn cause(&self) -> StandInCause {
+        self.failure.lock().0
     }
 
     /// Notes why the drive cannot be used now, and returns whether that has changed.
-    pub(crate) fn note_cause(&self, cause: &str) -> bool {
-        std::mem::replace(&mut self.failure.lock().cause, cause.to_owned()) != cause
+    pub(crate) fn note_cause(&self, cause: StandInCause, why: &str) -> bool {
+        let mut failure = self.failure.lock();
+        failure.0 = cause;
+        std::mem::replace(&mut failure.1.cause, why.to_owned()) != why
     }
 }
 

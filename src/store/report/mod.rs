@@ -7,5 +7,6 @@ pub(super) mod events;
 pub(crate) mod refused_loans;
 pub(crate) mod served;
 pub(crate) mod sizing;
+pub(super) mod stand_in_cause;
 pub mod status;
 pub(crate) mod traffic;

@@ -16,11 +16,17 @@ use std::path::Path;
 use crate::error::Result;
 use crate::ledger::Applied;
 use crate::store::disk::superseded::OpeningStore;
-use crate::store::{MissingDrive, Store, StoreRoot};
+use crate::store::{MissingDrive, StandInCause, Store, StoreRoot};
 
 impl Store {
     pub(crate) fn is_stand_in(&self) -> bool {
         self.disk.health().is_stand_in()
+    }
+
+    /// Why this store stands in for another, if it does.
+    pub(crate) fn stand_in_cause(&self) -> Option<StandInCause> {
+        let opening = self.opening_store().map(|_| StandInCause::Opening);
+        self.missing_drive().map(MissingDrive::cause).or(opening)
     }
 
     /// Makes this store the stand-in for a drive.
