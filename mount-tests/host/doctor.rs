@@ -22,7 +22,8 @@ fn doctor(script: &str) {
 #[test]
 fn a_good_mount_has_no_finding_and_is_not_changed() {
     doctor(
-        r#"start --max-wait 1m --serve-without-drive; install -d -m 700 -o 2000 $R/team $R/team/model; echo v > $R/team/model/k; container $R/team
+        r#"printf '[team]\nowner = "2000"\nmode = "0700"\n' > tenants
+           start --max-wait 1m --serve-without-drive --tenants $W/tenants; install -d -m 700 -o 2000 $R/team $R/team/model; echo v > $R/team/model/k; container $R/team
            counts() { grep -E '^fencefs_(keys|directories|(hits|misses|publications|abandoned)_total) ' $R/.fencefs/metrics; }
            before=$(counts); healthy --user 2000:0; grep -q "^ok *holders .*pid $! " said; [ "$(counts)" = "$before" ]
            ln -s $R/team link; $F doctor link --json > said

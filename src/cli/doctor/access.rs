@@ -42,13 +42,12 @@ pub(super) fn parse_user(text: &str) -> Result<User> {
 
 /// Without `given`, checks the caller. At the root of a mount, one writable tenant is enough.
 pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let caller = User { uid, gid, groups: Vec::new() };
+    let caller = caller();
     let user = given.unwrap_or(&caller);
     if live.mount.is_read_only {
         return vec![problem("the mount is read-only", "mount it without --read-only or ro")];
     }
-    if uid != 0 && user.uid != uid {
+    if caller.uid != 0 && user.uid != caller.uid {
         return vec![problem("only root can check another user", "run this as root")];
     }
     let dirs = match live.place == live.mount.mountpoint {
@@ -85,6 +84,22 @@ fn readable_by_others(live: &Live, dirs: &[(PathBuf, Rights)]) -> Option<Finding
             "chmod o-rwx each, and declare mode = \"0700\" with --tenants",
         )
     })
+}
+
+/// The directory and the name of each tenant that other users cannot enter. [`check`] reports a failure.
+pub(super) fn private_tenants<'a>(live: &'a Live) -> Vec<(PathBuf, &'a str)> {
+    let tenants = live.tenants();
+    let found = ask(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &caller()).unwrap_or_default();
+    let private = found.into_iter().zip(tenants).filter(|((_, rights), _)| rights.mode & libc::S_IXOTH == 0);
+    private.map(|(_, (dir, tenant))| (dir, tenant.name.as_str())).collect()
+}
+
+fn caller() -> User {
+    User {
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+        groups: Vec::new(),
+    }
 }
 
 /// Says to which of `dirs` the user can write.

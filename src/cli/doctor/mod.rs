@@ -117,7 +117,10 @@ fn examine(
         report.add("memory", [capacity::memory(&live, daemon)]);
         report.add("unit", daemon.into_iter().flat_map(|pid| daemon::unit(&live, pid)));
         report.add("unit", daemon.into_iter().flat_map(boot::order));
-        report.add("tenants", daemon.into_iter().flat_map(|pid| tenants::file(&live, pid)));
+        report.add(
+            "tenants",
+            daemon.into_iter().flat_map(|pid| tenants::file(&live, pid, &access::private_tenants(&live))),
+        );
     }
     report.add("tenants", tenants::misfits(&live));
     report.add("access", access::check(&live, user));

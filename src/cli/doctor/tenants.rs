@@ -4,17 +4,23 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use super::live::Live;
+use super::node::is_volume;
 use super::report::{Finding, ok, problem, warning};
+use crate::cli::shared::holders::abridged;
 use crate::cli::shared::table::counted;
 use crate::cli::shared::tenant_changes;
-use crate::config::TenantsFile;
+use crate::config::{Declaration, TenantsFile};
 use crate::store::namespace::declared::check_for_empty_store;
 
 /// How many differing tenants are named.
 const MOST_NAMED: usize = 10;
 
 /// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
-pub(super) fn file(live: &Live, daemon: u32) -> Vec<Finding> {
+/// `private` has the directory and the name of each tenant that is closed to other users.
+pub(super) fn file(live: &Live, daemon: u32, private: &[(PathBuf, &str)]) -> Vec<Finding> {
+    if live.option("--tenants").is_none() {
+        return Vec::from_iter(undeclared(live, private, &[]));
+    }
     // Another user's daemon must not choose the file that root reads.
     let name = live.option("--tenants").filter(|_| crate::os::process::is_of_root(daemon));
     let Some((name, root)) = name.zip(root_of(daemon)) else { return Vec::new() };
@@ -40,7 +46,26 @@ pub(super) fn file(live: &Live, daemon: u32) -> Vec<Finding> {
     let cure = "change the file to keep the present settings, or reload to apply it";
     let differing = differing.take(MOST_NAMED).map(|change| warning(format!("{name} would {change}"), cure));
     let declares = ok(format!("{name} declares {}", counted(file.tenants.len() as u64, "tenant")));
-    [declares].into_iter().chain(differing).collect()
+    [declares].into_iter().chain(differing).chain(undeclared(live, private, &file.tenants)).collect()
+}
+
+/// Warns of the private tenants whose mode is not declared, since a stand-in knows only the file after a boot.
+fn undeclared(live: &Live, private: &[(PathBuf, &str)], declarations: &[Declaration]) -> Option<Finding> {
+    let with_mode = declarations.iter().filter(|it| it.settings.mode.is_some());
+    let declared: HashSet<_> = with_mode.map(|it| it.tenant.as_str()).collect();
+    // The volume driver makes its tenants again.
+    let missing = private.iter().filter(|(dir, name)| !declared.contains(name) && !is_volume(dir));
+    let names: Vec<_> = missing.map(|(_, name)| (*name).to_owned()).collect();
+    let may_lack_drive = live.requires_drive() && live.option("--serve-without-drive").is_some();
+    (may_lack_drive && !names.is_empty()).then(|| {
+        warning(
+            format!(
+                "a boot without the drive loses these private tenants, whose mode is undeclared: {}",
+                abridged(names.into_iter())
+            ),
+            "declare the owner and the mode of each in the file of --tenants, and reload",
+        )
+    })
 }
 
 /// The daemon's root directory, by a path from this process.
