@@ -1,5 +1,6 @@
 //! What surrounds the daemon on a host: the unit, containers, umount(8) and `fencefs doctor`.
 
+mod clock;
 mod doctor;
 #[cfg(feature = "failpoints")]
 mod max_wait;

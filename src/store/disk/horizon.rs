@@ -13,6 +13,9 @@
 //! So if the horizon advances past the creation time of a file that is still being written, that file is synced
 //! when it is published.
 //!
+//! A sync never moves the horizon back. If the clock was set back, the horizon is ahead of it, and so every put is synced
+//! by itself. That ends when `recovery/clock_step.rs` has flagged the values that only such a horizon covers.
+//!
 //! A writeback error can damage the same values, and also those edited since the horizon. So after one the horizon
 //! stays where it is until they are deleted, and its attribute tells the next start to delete them if this daemon
 //! does not get that far.
@@ -51,6 +54,8 @@ struct HorizonTimes {
 /// The time up to which published values are on the disk, and the state of the syncs that advance it.
 pub(in crate::store) struct Horizon {
     times: Mutex<HorizonTimes>,
+    /// The latest creation time of a value that was published. A sync covers it even if the clock is now earlier.
+    newest: Mutex<Timespec>,
     /// Set only if this start follows a power loss: the horizon that was stored at the time. Files created since
     /// that horizon may be torn (only partly on the disk).
     torn_from: Option<Timespec>,
@@ -94,7 +99,9 @@ impl Horizon {
         let (mut is_copy, mut is_cut_off) = (false, false);
         if let Some((at, then)) = noted {
             // If the data directory was created later than the horizon stored on it, the store must have been copied.
-            is_copy = at != ALL && os::born(data)? > at;
+            // A time in the future says only that the clock was set back.
+            let born = os::born(data)?;
+            is_copy = at != ALL && born > at && born <= Timespec::now();
             let now = cache_id(data)?;
             // A copy of the store may be on another device, but that does not mean that data was lost: the copying
             // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
@@ -115,6 +122,7 @@ impl Horizon {
         Ok(Horizon {
             disk: Arc::clone(disk),
             times: Mutex::new(HorizonTimes { noted, next: noted.unwrap_or_default() }),
+            newest: Mutex::default(),
             torn_from: noted.filter(|_| is_cut_off),
             is_copy,
             follows_write_error,
@@ -257,10 +265,11 @@ impl Horizon {
         if self.disk.is_durable() {
             return Ok(true);
         }
+        let mut newest = self.newest.lock();
+        *newest = born.max(*newest);
+        drop(newest);
         let next = self.times.lock().next;
-        // Request a new horizon if the current one does not cover this file, or if it is in the future because the
-        // clock was set back. With a horizon in the future, every put would sync until the clock caught up.
-        if born >= next || next > Timespec::now() {
+        if born >= next {
             self.behind.store(true, Ordering::Relaxed);
         }
         Ok(born < next)
@@ -280,16 +289,52 @@ impl Horizon {
         if *moved > before {
             return Ok(());
         }
+        let last = Some(self.times.lock().next).filter(|last| *last != ALL);
+        self.sync_up_to(&mut moved, last.unwrap_or_default().max(self.present()))
+    }
+
+    /// Returns whether the clock was set back by more than the time between two syncs.
+    pub(in crate::store) fn is_ahead(&self) -> bool {
+        let soon = Timespec::now().sec.saturating_add(limits::SYNC_INTERVAL.as_secs().cast_signed());
+        self.times.lock().noted.is_some_and(|at| at != ALL && at.sec > soon)
+    }
+
+    /// Moves a horizon that is ahead of the clock back to the present. In between two syncs, `flag` must flag the covered
+    /// values that were created after the time that it is given.
+    pub(in crate::store) fn move_back(&self, flag: impl FnOnce(Timespec) -> Result<()>) -> Result<()> {
+        self.sync_names()?;
+        let covered = self.times.lock().next;
+        let mut newest = self.newest.lock();
+        if *newest < covered {
+            *newest = Timespec::default();
+        }
+        drop(newest);
+        flag(Timespec::now())?;
+        self.sync_up_to(&mut self.moved.lock(), self.present())
+    }
+
+    /// The time by the clock, or a later one that covers every value published since the last [`Horizon::move_back`].
+    fn present(&self) -> Timespec {
+        let newest = *self.newest.lock();
+        let now = Timespec::now();
+        if newest < now { now } else { Timespec { sec: newest.sec.saturating_add(1), nsec: 0 } }
+    }
+
+    /// Syncs the filesystem, and then stores the horizon `at`. The caller holds `moved`.
+    fn sync_up_to(&self, moved: &mut u64, at: Timespec) -> Result<()> {
         if self.disk.health().has_loss() {
             self.store_write_error();
             return Err(write_loss());
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
+        let next = if self.disk.is_durable() { ALL } else { at };
         self.behind.store(false, Ordering::Relaxed);
         // Set `next`, the coming horizon, before syncing. It will also cover files that are still open and get more data after
         // this sync, so a publication syncs any file created before `next` by itself.
-        self.times.lock().next = next;
+        // A horizon that moves back counts until the new one is stored.
+        let mut times = self.times.lock();
+        times.next = times.next.max(next);
+        drop(times);
         let done = self.sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
             Ok(()) => *moved = number,

@@ -62,6 +62,11 @@ impl Store {
                     sync_due = Instant::now() + limits::SYNC_INTERVAL;
                 }
                 store.check_disk(health.take_check_request() || is_sync_due && store.horizon.is_behind());
+                if store.is_ahead_of_clock()
+                    && let Err(e) = store.follow_clock()
+                {
+                    log::info!("the clock was set back, and each put is synced until the next attempt: {e}");
+                }
                 failed_checks = if health.is_failed() { failed_checks + 1 } else { 0 };
                 // An error that has passed by the second check is not worth emptying the kernel's cache.
                 if failed_checks == 2 {

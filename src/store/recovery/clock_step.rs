@@ -1,0 +1,56 @@
+//! Keeps synced values trusted after the clock was set back.
+//!
+//! The creation time of such a value lies in the future, where it cannot be told from that of a value which is yet to be
+//! written. So each gets the flag of a value that was synced by itself, before the horizon returns to the present.
+//!
+//! # A clock that is set back (docs/reference/operations.md)
+//!
+//! What was synced stays safe from a [power loss](../operators.md#power-loss) if the clock is set back. Puts are then
+//! slower for a while, since each is synced. That ends when fencefs has visited every value once, or, in a store
+//! of format 1, when the clock has caught up.
+
+use std::fs::File;
+
+use crate::error::{Error, Kind, Result};
+use crate::format::record::Record;
+use crate::os::{self, Timespec};
+use crate::store::index::NodeState;
+use crate::store::{NodeId, Store};
+
+impl Store {
+    /// Returns whether [`Store::follow_clock`] has work to do.
+    pub(super) fn is_ahead_of_clock(&self) -> bool {
+        self.root.notes_syncs && self.horizon.is_ahead() && !self.is_disk_failed()
+    }
+
+    /// Moves the horizon back to the present. It opens every value, while requests are served.
+    pub(super) fn follow_clock(&self) -> Result<()> {
+        self.horizon.move_back(|now| {
+            for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
+                if self.removing().is_stopping() {
+                    return Err(Error::new(Kind::Busy, "the store is being closed"));
+                }
+                self.disk.health().note_checked();
+                match self.flag_if_born_after(id, now) {
+                    // The value is gone.
+                    Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {}
+                    flagged => flagged?,
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn flag_if_born_after(&self, id: NodeId, now: Timespec) -> Result<()> {
+        if self.records().is_attached(id) || self.is_hidden(id) {
+            return Ok(());
+        }
+        self.change_value(id, "a directory has no value", |file: &File, record| {
+            let born = os::born(file)?;
+            if record.synced || born < now || !self.horizon.covers_time(born) {
+                return Ok(());
+            }
+            self.disk.update_record(file, &Record { synced: true, ..record })
+        })
+    }
+}
