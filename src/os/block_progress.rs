@@ -7,6 +7,8 @@ use super::mountinfo::MountEntry;
 
 /// The fields of a device's statistics that count completed writes, discards and flushes (the kernel's `block/stat.rst`).
 const COMPLETED: [usize; 3] = [4, 11, 15];
+/// The field that counts the requests in flight.
+const IN_FLIGHT: usize = 8;
 
 /// The directories in sysfs of a filesystem's block devices.
 #[derive(Default)]
@@ -29,18 +31,28 @@ impl BlockDevices {
         BlockDevices(filesystems.find(|all| all.iter().any(|it| is_named(it, &source))).unwrap_or_default())
     }
 
-    /// `None` if the devices keep no statistics.
+    /// `None` unless the counters of all devices are known to advance.
     pub(crate) fn completed_writes(&self) -> Option<u64> {
         let mut sum = 0_u64;
         for device in &self.0 {
             let statistics = fs::read_to_string(device.join("stat")).ok()?;
-            for field in COMPLETED {
-                let count = statistics.split_whitespace().nth(field).and_then(|word| word.parse().ok());
-                sum = sum.wrapping_add(count.unwrap_or(0));
+            let field =
+                |at| statistics.split_whitespace().nth(at).and_then(|word| word.parse().ok()).unwrap_or(0);
+            if !is_counting(device, field(IN_FLIGHT)) {
+                return None;
             }
+            sum = COMPLETED.map(field).into_iter().fold(sum, u64::wrapping_add);
         }
         (sum > 0).then_some(sum)
     }
+}
+
+/// Whether a device's statistics are running. Writing 0 to `queue/iostats` stops them, but keeps their values.
+fn is_counting(device: &Path, in_flight: u64) -> bool {
+    let disk = if device.join("partition").exists() { device.join("..") } else { device.to_owned() };
+    let is_on = fs::read_to_string(disk.join("queue/iostats")).is_ok_and(|switch| switch.trim() == "1");
+    // A stacked device, which has no `mq`, may count whatever the switch says. A request in flight shows that it does.
+    is_on || in_flight > 0 && !disk.join("mq").exists()
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
@@ -59,7 +71,7 @@ mod tests {
     use crate::os::mountinfo;
 
     #[test]
-    fn every_device_of_a_filesystem_counts() {
+    fn every_device_of_a_filesystem_counts_while_its_statistics_run() {
         let sysfs = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = sysfs.path().join(path);
@@ -72,6 +84,11 @@ mod tests {
         write("fs/btrfs/one/devices/dm-77/stat", "9 9 9 9 6\n");
         write("fs/btrfs/one/devices/dm-77/dm/name", "second\n");
         write("fs/btrfs/other/devices/third/stat", "9 9 9 9 1000\n");
+        for disk in
+            ["dev/block/8:1", "dev/block/8:2", "fs/btrfs/one/devices/first", "fs/btrfs/one/devices/dm-77"]
+        {
+            write(&format!("{disk}/queue/iostats"), "1\n");
+        }
         let writes = |device: &str, filesystem: &str| {
             let line = format!("36 35 {device} / /srv rw - {filesystem} rw\n");
             BlockDevices::in_sysfs(sysfs.path(), &mountinfo::parse(line.as_bytes())[0]).completed_writes()
@@ -81,5 +98,19 @@ mod tests {
         assert_eq!(writes("0:40", "btrfs /dev/mapper/second"), Some(11));
         assert_eq!(writes("8:2", "xfs /dev/sda2"), None);
         assert_eq!(writes("0:41", "tmpfs none"), None);
+
+        write("fs/btrfs/one/devices/dm-77/queue/iostats", "0\n");
+        assert_eq!(writes("0:40", "btrfs /dev/first"), None, "one device has stopped counting");
+        write("fs/btrfs/one/devices/dm-77/stat", "9 9 9 9 6 9 9 9 1\n");
+        assert_eq!(writes("0:40", "btrfs /dev/first"), Some(11), "it counts a request in flight");
+
+        write("sdb/sdb1/stat", "9 9 9 9 7 9 9 9 1\n");
+        write("sdb/sdb1/partition", "1\n");
+        write("sdb/mq/0/cpu_list", "0\n");
+        std::os::unix::fs::symlink("../../sdb/sdb1", sysfs.path().join("dev/block/8:17")).unwrap();
+        for (switch, expected) in [("1\n", Some(7)), ("0\n", None)] {
+            write("sdb/queue/iostats", switch);
+            assert_eq!(writes("8:17", "ext4 /dev/sdb1"), expected);
+        }
     }
 }

@@ -6,7 +6,8 @@
 //! every minute. A drive that fails again within an hour stays unused for 5 seconds. That pause doubles with each further
 //! outage, up to 10 minutes. A reload ends the pause, and so does unmounting the drive.
 //!
-//! - A drive whose devices keep no I/O statistics counts as hung after 5 minutes, instead of 15 seconds.
+//! - A drive counts as hung after 5 minutes, instead of 15 seconds, if one of its devices keeps no I/O statistics or has
+//!   them switched off in `queue/iostats`.
 //! - Reads and writes that go straight to a hung drive, with passthrough or through a lent descriptor, hang inside the
 //!   kernel. Before Linux 6.9, so do the calls that the daemon had begun. Such a drive needs `umount --lazy`.
 //! - A drive that already hangs at boot can delay the start, and so can an automount of the drive.
