@@ -4,6 +4,7 @@ mod copies;
 #[cfg(feature = "failpoints")]
 mod crash;
 pub(crate) mod etcd;
+mod holdings;
 mod members;
 mod one_store;
 mod outage;

@@ -333,7 +333,7 @@ impl Agent {
                 }
             }
             looked = Instant::now();
-            let seen = self.look(looked).inspect(|()| self.record_tenants());
+            let seen = self.look(looked).inspect(|()| self.record_tenants(false));
             self.asking.note(LOOKING, &seen);
             self.store.note_work(LOOKING, &seen);
             if seen.is_err() {
@@ -528,10 +528,12 @@ impl Agent {
     }
 
     /// Tells the fleet which tenants this store has, so that any host takes a request for them.
-    fn record_tenants(&self) {
+    /// `is_final` says that the daemon stops.
+    pub(super) fn record_tenants(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
         let tenants = self.store.tenant_names();
-        if let Err(e) = membership.ledger().record_tenants(self.store.storage().identity(), tenants) {
+        if let Err(e) = membership.ledger().record_tenants(self.store.storage().identity(), tenants, is_final)
+        {
             log::debug!("cannot tell the fleet of this store's tenants yet: {e}");
         }
     }

@@ -157,6 +157,7 @@ impl Removals {
     pub fn close(&self) -> Result<()> {
         self.prefetcher.stop();
         self.agent.stop();
+        self.agent.record_tenants(true);
         self.ledger.leave(self.store.storage().identity());
         self.store.close()
     }
@@ -255,13 +256,17 @@ impl Removals {
         Ok(Submitted { request: self.as_of_now(request), fresh })
     }
 
-    /// Refuses a tenant that no host has, and a scope that this host cannot clear.
+    /// Refuses a tenant that no host is known or able to have, and a scope that this host cannot clear.
     fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
         if let Some(tenant) = scope.tenant()
             && let Err(unknown) = self.store.home(tenant)
         {
             return match &self.fleet {
-                Some(fleet) if fleet.has_tenant_elsewhere(self.store.storage().identity(), tenant)? => Ok(()),
+                Some(fleet)
+                    if fleet.may_have_tenant_elsewhere(self.store.storage().identity(), tenant)? =>
+                {
+                    Ok(())
+                }
                 _ => Err(unknown),
             };
         }

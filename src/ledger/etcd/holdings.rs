@@ -2,36 +2,87 @@
 //! Daemons up to 0.6.0 neither write nor read these keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::watermarks::no_member;
-use super::wire::{Op, Range};
+use super::wire::{Op, Range, RangeResponse};
 use super::{EtcdLedger, keys, rows};
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::fleet::Leftovers;
 use crate::ledger::row;
+use crate::scope::Generation;
+
+/// The last word of the stamp of a store whose daemon has stopped, so that its tenants cannot change.
+const FINAL: &str = "final";
+
+/// The value of `has/{id}/g`, which says what a store's list of tenants was compared with: the last bump, and a digest
+/// of the tenants.
+fn stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, is_final: bool) -> String {
+    let names: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
+    let digest = xxh3_64(names.join("/").as_bytes());
+    format!("{bumped} {digest:016x} {}", if is_final { FINAL } else { "running" })
+}
+
+/// Whether a member's list of tenants can be relied on. One that has lost contact may have made tenants since, and a
+/// bump follows a restore. A daemon of 0.7.0 writes no stamp.
+fn is_current(stamp: Option<&str>, has_session: bool, bumped: Generation) -> bool {
+    match stamp {
+        Some(stamp) => stamp.starts_with(&format!("{bumped} ")) && (has_session || stamp.ends_with(FINAL)),
+        None => has_session && bumped == Generation(0),
+    }
+}
+
+fn text_of(found: &RangeResponse) -> Option<&str> {
+    std::str::from_utf8(&found.one()?.value.0).ok()
+}
 
 impl EtcdLedger {
-    /// Records which tenants the daemon's store has. Asks nothing of etcd if they are the same as last time.
-    pub(crate) fn record_tenants(&self, storage: Uuid, tenants: BTreeSet<Tenant>) -> Result<()> {
+    /// Records which tenants the daemon's store has. If they are the same as last time, it compares them with etcd
+    /// only as often as it renews its lease. `is_final` says that the daemon stops.
+    pub(crate) fn record_tenants(
+        &self,
+        storage: Uuid,
+        tenants: BTreeSet<Tenant>,
+        is_final: bool,
+    ) -> Result<()> {
         let mut last = self.recorded_tenants.lock();
-        let recorded = match last.take() {
-            Some((of, recorded)) if of == storage => recorded,
-            _ => self.tenants_of(storage)?,
+        let is_known = |(of, recorded, at): &(Uuid, _, Instant)| {
+            *of == storage && tenants == *recorded && at.elapsed() < self.even_pace().renew
         };
-        let changed: Vec<_> = tenants.symmetric_difference(&recorded).collect();
-        let record = |tenant: &&Tenant| match self.keys.has(storage, tenant) {
+        if is_final {
+            self.client.require_answering()?;
+        } else if last.as_ref().is_some_and(is_known) {
+            return Ok(());
+        }
+        *last = None;
+        let key = self.keys.has_stamp(storage);
+        let [found, bump] = self.read_keys([&key, &self.keys.bump()])?;
+        let wanted = stamp(rows::bumped(&bump)?, &tenants, is_final);
+        if text_of(&found) != Some(&wanted) {
+            self.write_tenants(storage, &tenants, Op::put(&key, wanted))?;
+        }
+        *last = Some((storage, tenants, Instant::now()));
+        Ok(())
+    }
+
+    /// Makes etcd's list equal to `tenants`, and ends with `stamp`. A list that is written in parts has a void stamp in between.
+    fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
+        let record = |tenant: &Tenant| match self.keys.has(storage, tenant) {
             key if tenants.contains(tenant) => Op::put(&key, ""),
             key => Op::delete(&key),
         };
-        for part in changed.chunks(limits::ETCD_MARKS_AT_ONCE) {
-            self.change_own(storage, part.iter().map(record).collect())?;
+        let mut change: Vec<Op> =
+            tenants.symmetric_difference(&self.tenants_of(storage)?).map(record).collect();
+        if change.len() >= limits::ETCD_MARKS_AT_ONCE {
+            change.insert(0, Op::put(&self.keys.has_stamp(storage), ""));
         }
-        *last = Some((storage, tenants));
-        Ok(())
+        change.push(stamp);
+        change.chunks(limits::ETCD_MARKS_AT_ONCE).try_for_each(|part| self.change_own(storage, part.to_vec()))
     }
 
     fn tenants_of(&self, storage: Uuid) -> Result<BTreeSet<Tenant>> {
@@ -41,16 +92,30 @@ impl EtcdLedger {
         Ok(names.filter_map(|name| keys::to_scope(name)?.tenant().cloned()).collect())
     }
 
-    /// Whether another member than `own` has a tenant, even if that member is absent.
-    pub(crate) fn has_tenant_elsewhere(&self, own: Uuid, tenant: &Tenant) -> Result<bool> {
+    /// Whether another member than `own` has a tenant, or may have it without etcd's knowledge.
+    pub(crate) fn may_have_tenant_elsewhere(&self, own: Uuid, tenant: &Tenant) -> Result<bool> {
         let [members] = self.read_parts(["storage"])?;
-        let others =
-            members.kvs.iter().filter_map(|entry| self.named("storage", entry)).filter(|id| *id != own);
-        let questions: Vec<_> = others.map(|id| Range::one(&self.keys.has(id, tenant))).collect();
-        for part in questions.chunks(limits::ETCD_QUESTIONS) {
-            if self.read_all(part.to_vec())?.iter().any(|found| found.one().is_some()) {
-                return Ok(true);
+        let others: Vec<Uuid> = members
+            .kvs
+            .iter()
+            .filter_map(|entry| self.named("storage", entry))
+            .filter(|id| *id != own)
+            .collect();
+        let [bump] = self.read_keys([&self.keys.bump()])?;
+        let bumped = rows::bumped(&bump)?;
+        let keys_of =
+            |id: &Uuid| [self.keys.has(*id, tenant), self.keys.has_stamp(*id), self.keys.session(*id)];
+        for part in others.chunks(limits::ETCD_QUESTIONS / 3) {
+            let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
+            for [has, stamp, session] in found.as_chunks().0 {
+                if has.one().is_some() || !is_current(text_of(stamp), session.one().is_some(), bumped) {
+                    return Ok(true);
+                }
             }
+        }
+        // While etcd takes no writes, as when it is full, nobody can record a new tenant.
+        if !others.is_empty() {
+            self.change_own(own, vec![self.put_seen(own)])?;
         }
         Ok(false)
     }
@@ -77,5 +142,23 @@ impl EtcdLedger {
     fn change_own(&self, storage: Uuid, change: Vec<Op>) -> Result<()> {
         let token = self.own_token(storage).ok_or_else(|| no_member(storage))?;
         self.change_as(storage, token, change)?.then_some(()).ok_or_else(|| no_member(storage))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_current_if_it_follows_the_last_bump_and_cannot_have_changed_unseen() {
+        let [running, stopped] =
+            [false, true].map(|is_final| stamp(Generation(70), &BTreeSet::new(), is_final));
+        assert!(is_current(Some(&running), true, Generation(70)));
+        assert!(is_current(Some(&stopped), false, Generation(70)));
+        assert!(!is_current(Some(&running), false, Generation(70)));
+        assert!(!is_current(Some(&stopped), false, Generation(7)));
+        assert!(!is_current(Some(""), true, Generation(0)));
+        assert!(is_current(None, true, Generation(0)));
+        assert!(!is_current(None, true, Generation(70)));
     }
 }

@@ -19,6 +19,7 @@
 //! | `floor/g`, `floor/t/{tenant}` | highest generations requested: physical, logical; the mark of the higher request |
 //! | `ack/{id}/g`, `ack/{id}/t/{tenant}` | highest generation that a storage acknowledged |
 //! | `has/{id}/t/{tenant}` | nothing; the storage has this tenant |
+//! | `has/{id}/g` | the bump at which that list was complete, a digest of it, and `running` or `final` |
 //! | `left/{id}` | the files that no removal deletes, if the storage had any at its last acknowledgement |
 
 use uuid::Uuid;
@@ -115,6 +116,10 @@ impl Keys {
 
     pub(super) fn has(&self, id: Uuid, tenant: &Tenant) -> String {
         self.of(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
+    }
+
+    pub(super) fn has_stamp(&self, id: Uuid) -> String {
+        self.of(&format!("has/{id}/g"))
     }
 
     pub(super) fn left(&self, id: Uuid) -> String {

@@ -151,6 +151,7 @@ impl EtcdLedger {
                 Op::delete(&mine),
                 Op::delete(&session_key),
                 Op::delete(&seen_key),
+                Op::DeleteRange(self.keys.all(&format!("has/{storage}"))),
                 Op::put(&self.keys.mver(), storage.to_string()),
             ];
             step!("ledger.forget");

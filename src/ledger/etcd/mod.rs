@@ -29,7 +29,7 @@ mod wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -74,8 +74,8 @@ pub struct EtcdLedger {
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
     /// The latest removals from before the daemon's store joined, as of its first poll.
     before_joining: OnceLock<Applied>,
-    /// The tenants that the daemon has recorded last, and for which identity.
-    recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>)>>,
+    /// The tenants that the daemon has last compared with etcd, for which identity, and when.
+    recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>, Instant)>>,
     /// How many take part, as last counted.
     size: AtomicUsize,
     /// What is complete could not be noted last time.
