@@ -26,6 +26,9 @@ pub(crate) enum Work {
     Load,
     /// A change of a name. The kernel locks its directory meanwhile, so the look-ups there wait for it.
     Name,
+    /// Work that frees room or makes a value evictable, and never waits for room: a deletion, or the end of a write.
+    /// Jobs of the other kinds may hold all their places while they wait for it.
+    Free,
     /// Everything else, such as a write, a close or an eviction.
     Change,
 }

@@ -16,6 +16,7 @@ use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
 use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
 use crate::os::{self, Attr};
+use crate::workers::pool::Work;
 
 impl Fs {
     /// FLUSH: one close(2) of a descriptor.
@@ -31,7 +32,7 @@ impl Fs {
         if let Err(e) = handle.admitted() {
             // Its lock may be held through a publication that is about to fail as well.
             let fs = Arc::clone(self);
-            return self.workers.run(move || {
+            return self.workers.run_as(Work::Free, move || {
                 handle.writing.iter().for_each(|writing| fs.discard(writing));
                 reply.error(errno(&e));
             });
@@ -78,7 +79,8 @@ impl Fs {
                 reply.error(errno(&e));
             }
         };
-        self.schedule(Plan { after, ..Plan::change(is_slow) }, reply, run, answer);
+        let work = if frees_room { Work::Free } else { Work::Change };
+        self.schedule(Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
     }
 
     /// Why a staged value cannot be published as it is, if the closer has only inherited the descriptor. That
@@ -191,8 +193,9 @@ impl Fs {
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
         let is_slow = is_slow || action == Action::Publish || !self.store.has_ample_room();
+        let work = if action == Action::Publish { Work::Change } else { Work::Free };
         let fs = Arc::clone(self);
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
-        if is_slow || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
+        if is_slow || !self.workers.is_quick() { self.workers.run_as(work, finish) } else { finish() }
     }
 }

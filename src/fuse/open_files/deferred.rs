@@ -32,6 +32,7 @@ use crate::fuse::writes::state::{Action, Event, Write};
 use crate::os::Attr;
 use crate::store::NodeId;
 use crate::sync::Mutex;
+use crate::workers::pool::Work;
 
 /// How long a closed temporary file waits for its rename, at least. It waits at most twice as long.
 const RENAME_WAIT: Duration = Duration::from_millis(50);
@@ -109,7 +110,7 @@ impl Fs {
             return pause;
         }
         drop(list);
-        Arc::clone(&self).workers.run(move || {
+        Arc::clone(&self).workers.run_as(Work::Free, move || {
             stall!("close.overdue");
             self.publish_deferred(&due);
             self.deferred.list.lock().is_publishing = false;
@@ -164,7 +165,7 @@ impl Fs {
         if self.store.has_ample_room() && self.workers.is_quick() {
             finish()
         } else {
-            self.workers.run(finish)
+            self.workers.run_as(Work::Free, finish)
         }
     }
 

@@ -18,6 +18,7 @@ use super::request::WriteRequest;
 use super::table::Handle;
 use crate::fuse::writes::state::Write;
 use crate::fuse::{Fs, MAX_WRITE_BYTES};
+use crate::workers::pool::Work;
 
 impl Fs {
     /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
@@ -57,7 +58,8 @@ impl Fs {
     ) {
         let Some(writing) = self.written_behind(fh) else { return then(self) };
         let fs = Arc::clone(self);
-        self.workers.run(move || {
+        // The request may be a RELEASE. The write that it waits for has its room already.
+        self.workers.run_as(Work::Free, move || {
             writing.await_write();
             drop(writing);
             then(&fs);
