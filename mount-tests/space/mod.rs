@@ -1,6 +1,7 @@
 //! A store that is full, or should not be.
 
 mod accounting;
+mod bursts;
 mod cases;
 pub(crate) mod eviction;
 mod finished;

@@ -15,9 +15,11 @@ use rustix::fs::OFlags;
 
 /// Alignment of memory, offset and length. It satisfies every device with sectors of up to 4 KiB.
 const BLOCK: usize = 4096;
-/// Each buffer is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for each transfer, and with
+/// An [`AlignedBuffer`] is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for each transfer, and with
 /// small pages that and the longer scatter lists are a third of the daemon's time for a get.
 const HUGE_PAGE: usize = 2 << 20;
+/// A write shorter than this is copied to the heap, since it would leave most of a huge page unused.
+const LONG_WRITE_BYTES: usize = 256 << 10;
 /// How long a buffer is kept for reuse. A new one must be cleared, which costs more than the copy into it.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
@@ -56,13 +58,6 @@ impl AlignedBuffer {
         Ok(AlignedBuffer { memory: Some(memory), content: start..start + length })
     }
 
-    /// A copy of data that will be written at `offset`.
-    pub(crate) fn copy_of(data: &[u8], offset: u64) -> io::Result<AlignedBuffer> {
-        let mut buffer = AlignedBuffer::new(offset, data.len())?;
-        buffer.part(buffer.content.clone()).copy_from_slice(data);
-        Ok(buffer)
-    }
-
     fn part(&mut self, range: Range<usize>) -> &mut [u8] {
         &mut self.memory.as_deref_mut().unwrap_or_default()[range]
     }
@@ -79,6 +74,51 @@ impl Deref for AlignedBuffer {
 impl Drop for AlignedBuffer {
     fn drop(&mut self) {
         SPARE.lock().extend(self.memory.take().map(|memory| (Instant::now(), memory)));
+    }
+}
+
+/// A copy of data that will be written, placed in memory so that the file's blocks start at aligned addresses.
+pub(crate) enum WriteBuffer {
+    /// The data is in `bytes`, from `start` on.
+    Short {
+        bytes: Vec<u8>,
+        start: usize,
+    },
+    Long(AlignedBuffer),
+}
+
+impl WriteBuffer {
+    /// The memory that a copy of `length` bytes for `offset` takes.
+    pub(crate) fn memory_for(offset: u64, length: usize) -> usize {
+        if length < LONG_WRITE_BYTES {
+            return length + BLOCK;
+        }
+        (within_block(offset) + length).next_multiple_of(HUGE_PAGE)
+    }
+
+    /// Copies data that will be written at `offset`.
+    pub(crate) fn copy_of(data: &[u8], offset: u64) -> io::Result<WriteBuffer> {
+        if data.len() < LONG_WRITE_BYTES {
+            let mut bytes: Vec<u8> = Vec::with_capacity(WriteBuffer::memory_for(offset, data.len()));
+            let start = within_block(offset).wrapping_sub(bytes.as_ptr().addr()) % BLOCK;
+            bytes.resize(start, 0);
+            bytes.extend_from_slice(data);
+            return Ok(WriteBuffer::Short { bytes, start });
+        }
+        let mut buffer = AlignedBuffer::new(offset, data.len())?;
+        buffer.part(buffer.content.clone()).copy_from_slice(data);
+        Ok(WriteBuffer::Long(buffer))
+    }
+}
+
+impl Deref for WriteBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            WriteBuffer::Short { bytes, start } => &bytes[*start..],
+            WriteBuffer::Long(buffer) => buffer,
+        }
     }
 }
 
@@ -102,7 +142,7 @@ fn is_misaligned(e: &io::Error) -> bool {
     e.raw_os_error() == Some(libc::EINVAL)
 }
 
-/// Writes all of `data`, which comes from [`AlignedBuffer::copy_of`].
+/// Writes all of `data`. Unless that is in a [`WriteBuffer`], it may go through the page cache.
 pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
     let Some(direct) = reopen(file, OFlags::WRONLY) else { return file.write_all_at(data, offset) };
     let Range { start, end } = whole_blocks(offset, data.len());
@@ -167,6 +207,19 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_of_any_length_is_aligned_as_its_offset() {
+        for length in [1, BLOCK, LONG_WRITE_BYTES - 1, LONG_WRITE_BYTES, 1 << 20] {
+            let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
+            for offset in [0, 1, 4095, 12_345] {
+                let copy = WriteBuffer::copy_of(&data, offset).unwrap();
+                assert!(*copy == data, "{length} at {offset}");
+                assert_eq!(copy.as_ptr().addr() % BLOCK, within_block(offset), "{length} at {offset}");
+                assert!(WriteBuffer::memory_for(offset, length) <= 8 * length + BLOCK);
+            }
+        }
+    }
+
+    #[test]
     fn any_offset_and_length_reads_back() {
         let (file, mut expected, mut random) = (tempfile::tempfile().unwrap(), Vec::new(), Random(35));
         for round in 0..200_u8 {
@@ -174,7 +227,7 @@ mod tests {
                 |blocks| (random.below(blocks) * BLOCK + random.below(3)).saturating_sub(1);
             let (at, length) = (near_a_block(8), near_a_block(4).max(1));
             let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8 ^ round).collect();
-            write_all_at(&file, &AlignedBuffer::copy_of(&data, at as u64).unwrap(), at as u64).unwrap();
+            write_all_at(&file, &WriteBuffer::copy_of(&data, at as u64).unwrap(), at as u64).unwrap();
             expected.resize(expected.len().max(at + length), 0);
             expected[at..at + length].copy_from_slice(&data);
             let (at, length) = (near_a_block(14), near_a_block(4));

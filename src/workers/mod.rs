@@ -86,6 +86,7 @@
 //! - `fencefs-forward`, `fencefs-leave`, `fencefs-backing`, `fencefs-sweep`: Take part in handing a mount to
 //!   the next daemon.
 
+mod budget;
 pub(crate) mod busy_poll;
 mod cpu_latency;
 pub(crate) mod parked;
@@ -103,6 +104,7 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::os::{Pace, process};
+use budget::Budget;
 use busy_poll::{BusyPoll, has_unread_request};
 use cpu_latency::Awake;
 pub(crate) use cpu_latency::KeepAwake;
@@ -122,6 +124,7 @@ pub(crate) const BRIEF_CHANGE: Duration = Duration::from_micros(250);
 pub(crate) struct Workers {
     timer: Arc<Timer>,
     depth: Depth,
+    write_budget: Arc<Budget>,
     pool: Pool,
     waiters: Pool,
     fences: Parked,
@@ -143,6 +146,7 @@ impl Workers {
         let depth = Depth::of_host();
         Ok(Workers {
             depth,
+            write_budget: Arc::new(Budget::new(depth.write_bytes)),
             pool: Pool::start("fencefs-work", depth.threads)?.with_depth(Work::Load, depth.buffers),
             waiters: Pool::on_demand("fencefs-close", depth.threads),
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
@@ -169,6 +173,11 @@ impl Workers {
 
     pub(crate) fn depth(&self) -> Depth {
         self.depth
+    }
+
+    /// The budget for the copies of writes that are handed to the pool.
+    pub(crate) fn write_budget(&self) -> &Arc<Budget> {
+        &self.write_budget
     }
 
     /// Whether so many changes run that a second thread and buffer for each writer would exceed the depth.

@@ -15,17 +15,22 @@ pub(crate) struct Depth {
     pub(crate) threads: usize,
     /// Transfers of up to 1 MiB that the daemon copies.
     pub(crate) buffers: usize,
+    /// The memory for the copies of writes that are under way, of all tenants together.
+    pub(crate) write_bytes: usize,
 }
 
 impl Depth {
     pub(crate) fn of_host() -> Depth {
+        fail::fail_point!("workers.little_memory", |_| Depth::new(1, 0));
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Depth::new(processors, crate::os::memory::limit().map_or(u64::MAX, |limit| limit.bytes))
     }
 
     fn new(processors: usize, memory_bytes: u64) -> Depth {
         let threads = (8 * processors).clamp(64, 256);
-        Depth { threads, buffers: (memory_bytes / MEMORY_FOR_A_BUFFER).clamp(16, threads as u64) as usize }
+        let buffers = (memory_bytes / MEMORY_FOR_A_BUFFER).clamp(16, threads as u64) as usize;
+        let write_bytes = (memory_bytes / 8).clamp(32 << 20, 2 << 30) as usize;
+        Depth { threads, buffers, write_bytes }
     }
 }
 
@@ -94,10 +99,14 @@ mod tests {
 
     #[test]
     fn the_depth_follows_the_processors_and_the_memory() {
-        for (processors, mib, threads, buffers) in
-            [(2, 24_000, 64, 64), (16, 2048, 128, 32), (384, 1 << 20, 256, 256), (384, 256, 256, 16)]
-        {
-            assert_eq!(Depth::new(processors, mib << 20), Depth { threads, buffers });
+        for (processors, mib, threads, buffers, write_mib) in [
+            (2, 24_000, 64, 64, 2048),
+            (16, 2048, 128, 32, 256),
+            (384, 1 << 20, 256, 256, 2048),
+            (384, 128, 256, 16, 32),
+        ] {
+            let write_bytes = write_mib << 20;
+            assert_eq!(Depth::new(processors, mib << 20), Depth { threads, buffers, write_bytes });
         }
     }
 

@@ -1,9 +1,16 @@
 //! READ and WRITE requests: on which thread they run, and whether they use the page cache.
 //!
 //! Transfers with O_DIRECT, long reads and reads that miss the page cache run on the pool, in parallel.
+//!
+//! # Reads and writes (docs/reference/files.md)
+//!
+//! The daemon copies a write that may wait for the disk or for room into a buffer. A write of less than 256 KiB takes
+//! its length and 4 KiB, and a longer one takes 2 MiB. While these buffers fill their
+//! [budget](../operators.md#a-large-store), the daemon reads further requests only as fast as writes end, so the calls
+//! of all tenants can be slower.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
@@ -16,7 +23,7 @@ use crate::at_once::at_once;
 use crate::error::{Error, Kind};
 use crate::fuse::Fs;
 use crate::fuse::reply::{Answer, errno};
-use crate::os::direct::AlignedBuffer;
+use crate::os::direct::WriteBuffer;
 use crate::workers::pool::Work;
 
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
@@ -24,6 +31,9 @@ const INLINE_READ_BYTES: u32 = 64 << 10;
 
 /// The same for data that was read ahead, which takes one copy instead of two.
 const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
+
+/// How long an event loop waits for the budget of a write's buffer. It then makes the write itself, without a copy.
+const BUDGET_WAIT: Duration = Duration::from_secs(1);
 
 impl Fs {
     /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
@@ -109,9 +119,17 @@ impl Fs {
         {
             return self.write_and_answer(request, data, false, reply);
         }
+        let bytes = WriteBuffer::memory_for(request.offset, data.len());
+        let Some(charge) = self.workers.write_budget().charge(bytes, BUDGET_WAIT) else {
+            return self.write_and_answer(request, data, true, reply);
+        };
         let fs = Arc::clone(self);
-        match AlignedBuffer::copy_of(data, request.offset) {
-            Ok(data) => self.workers.run(move || fs.write_and_answer(request, &data, true, reply)),
+        match WriteBuffer::copy_of(data, request.offset) {
+            Ok(data) => self.workers.run(move || {
+                fs.write_and_answer(request, &data, true, reply);
+                drop(data);
+                drop(charge);
+            }),
             Err(e) => reply.answer(Err(fs.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
         }
     }
