@@ -376,6 +376,8 @@ pub mod limits {
     pub const YOUNG: Duration = Duration::from_secs(2);
     /// but in a store of fewer keys none is.
     pub const FEWEST_WITH_YOUNG: u64 = 4;
+    /// For how long a closed temporary file is the last victim, if it is not renamed.
+    pub(crate) const RENAME_AWAITED: Duration = Duration::from_secs(60);
     /// Keys in a row that a search passes and the next one need not ask about, at least.
     pub const GAP_SLOTS: usize = 16;
     /// Keys that one search for a victim sets aside for a reserve's sake, the index locked.

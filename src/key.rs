@@ -227,6 +227,11 @@ impl fmt::Display for Epoch {
     }
 }
 
+/// Whether a file's name marks it as a temporary file, which its writer will rename.
+pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
+    name.windows(4).any(|part| part == b".tmp")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

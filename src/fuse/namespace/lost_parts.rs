@@ -25,14 +25,15 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::inodes::unfinished::{Loss, Put, PutName};
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::writes::{EntryName, Flags, rules};
+use crate::fuse::writes::{EntryName, Flags};
+use crate::key::is_temporary_name;
 use crate::os::{self, Hole};
 use crate::store::NodeId;
 
 impl Fs {
     /// `None` unless the name is that of a temporary file.
     fn put_name(&self, at: &EntryName) -> Option<PutName> {
-        let digest = rules::is_temporary_name(&at.name).then(|| self.store.digest_at(at.dir, &at.name))?;
+        let digest = is_temporary_name(&at.name).then(|| self.store.digest_at(at.dir, &at.name))?;
         digest.ok().map(|digest| digest.low())
     }
 

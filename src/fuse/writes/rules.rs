@@ -83,6 +83,7 @@
 use super::Flags;
 use super::state::{Intent, Origin, Phase, Truncation, Write};
 use super::ticket::Arrival;
+use crate::key::is_temporary_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 
@@ -149,10 +150,6 @@ pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.
 pub(crate) fn is_temporary(name: &[u8], flags: Flags) -> bool {
     flags.writes() && !flags.reads() && is_temporary_name(name)
-}
-
-pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
-    name.windows(4).any(|part| part == b".tmp")
 }
 
 /// What an open of a staged file gets.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::protected_keys::ProtectedKeys;
 use super::runs::{Access, Runs, Tenant, Use};
-use super::young::YoungKeys;
+use super::young::{YoungKeys, Youth};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 use crate::store::index::node::NodeId;
 
@@ -128,7 +128,15 @@ impl Order {
     ) {
         let after = self.published_in(tenant, id, key, by, is_linked);
         if self.policy.gives() {
-            self.young.insert(id.slot(), tenant.number, after, Instant::now());
+            self.young.insert(id.slot(), tenant.number, Youth::Closed, after, Instant::now());
+        }
+    }
+
+    /// Makes a temporary file young until its rename. Call it right after the key was finished or restored.
+    pub(in crate::store) fn await_rename(&mut self, slot: Slot, tenant: u32) {
+        if self.policy.gives() {
+            let after = self.young.predecessor(slot);
+            self.young.insert(slot, tenant, Youth::Temporary, after, Instant::now());
         }
     }
 
@@ -207,7 +215,7 @@ impl Order {
         }
     }
 
-    /// The young keys of a scope, the oldest first.
+    /// The young keys of a scope, in the order of their eviction.
     pub fn young_of(&self, scope: SearchScope) -> impl Iterator<Item = Slot> + '_ {
         self.young.in_scope(scope)
     }
@@ -292,7 +300,7 @@ impl Order {
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
         self.return_to_policy(slot);
         if self.move_to_back(slot) {
-            self.young.insert(slot, tenant, None, Instant::now());
+            self.young.insert(slot, tenant, Youth::Closed, None, Instant::now());
         }
     }
 

@@ -1,12 +1,15 @@
 //! Young keys: values that were just closed and may be about to be renamed. A victim search takes one only if no other
 //! key can go.
 //!
-//! A key stops being young when it is renamed, or after [`limits::YOUNG`]. If more than half of all keys are young, the
-//! oldest stop early. The policy orders young keys like any others. When a search for a victim meets one, the key is
+//! A key stops being young when it is renamed, or after [`limits::YOUNG`]. A temporary file is known to await a rename, so
+//! it stays young for [`limits::RENAME_AWAITED`], and comes after all other young keys. A start knows it by its name, and
+//! makes it young again. If more than half of all keys are young, the first ones stop early.
+//!
+//! The policy orders young keys like any others. When a search for a victim meets one, the key is
 //! *held*: taken out of the policy until it is used or stops being young, so that later searches need not step over it.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
@@ -15,11 +18,29 @@ use crate::config::limits;
 use crate::store::index::node::NodeId;
 use crate::tables::SplitMap;
 
+/// Why a key is young. Keys of an earlier variant are evicted first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Youth {
+    Closed,
+    Temporary,
+}
+
+impl Youth {
+    fn lasts(self) -> Duration {
+        match self {
+            Youth::Closed => limits::YOUNG,
+            Youth::Temporary => limits::RENAME_AWAITED,
+        }
+    }
+}
+
+/// A key's position in the queues of young keys: its kind of youth, and a sequence number.
+type Position = (Youth, u64);
+
 /// The eviction state of a key written too recently to be a normal victim.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    /// The key's position in the queues of young keys.
-    sequence: u64,
+    position: Position,
     tenant: u32,
     since: Instant,
     /// The key's predecessor in its run.
@@ -29,34 +50,46 @@ struct Entry {
     held: Option<(Heat, u64)>,
 }
 
-/// The young keys. INVARIANT: each is once in `oldest_first` and once in its tenant's queue, under its sequence number.
+/// The young keys. INVARIANT: each is once in `all` and once in its tenant's queue, under its position.
 #[derive(Debug, Default)]
 pub(super) struct YoungKeys {
     entries: SplitMap<Slot, Entry>,
-    oldest_first: BTreeMap<u64, Slot>,
-    by_tenant: HashMap<u32, BTreeMap<u64, Slot>>,
+    all: BTreeMap<Position, Slot>,
+    by_tenant: HashMap<u32, BTreeMap<Position, Slot>>,
     last_sequence: u64,
     held: usize,
 }
 
 impl YoungKeys {
     /// Makes a key young from `now` on.
-    pub(super) fn insert(&mut self, slot: Slot, tenant: u32, after: Option<NodeId>, now: Instant) {
+    pub(super) fn insert(
+        &mut self,
+        slot: Slot,
+        tenant: u32,
+        youth: Youth,
+        after: Option<NodeId>,
+        now: Instant,
+    ) {
         self.remove(slot);
         self.last_sequence += 1;
-        let sequence = self.last_sequence;
-        self.entries.insert(slot, Entry { sequence, tenant, since: now, after, held: None });
-        self.oldest_first.insert(sequence, slot);
-        self.by_tenant.entry(tenant).or_default().insert(sequence, slot);
+        let position = (youth, self.last_sequence);
+        self.entries.insert(slot, Entry { position, tenant, since: now, after, held: None });
+        self.all.insert(position, slot);
+        self.by_tenant.entry(tenant).or_default().insert(position, slot);
+    }
+
+    /// The predecessor of a young key in its run.
+    pub(super) fn predecessor(&self, slot: Slot) -> Option<NodeId> {
+        self.entries.get(&slot)?.after
     }
 
     /// Makes a key no longer young. If the key had been taken out of the policy, returns what is needed to put it back:
     /// its rank and its predecessor in its run.
     pub(super) fn remove(&mut self, slot: Slot) -> Option<(Heat, Option<NodeId>)> {
-        let Entry { sequence, tenant, after, held, .. } = self.entries.remove(&slot)?;
-        self.oldest_first.remove(&sequence);
+        let Entry { position, tenant, after, held, .. } = self.entries.remove(&slot)?;
+        self.all.remove(&position);
         if let Some(queue) = self.by_tenant.get_mut(&tenant) {
-            queue.remove(&sequence);
+            queue.remove(&position);
             if queue.is_empty() {
                 self.by_tenant.remove(&tenant);
             }
@@ -96,28 +129,34 @@ impl YoungKeys {
         Some(heat)
     }
 
-    /// Returns the next key that should stop being young, with its tenant: the oldest young key if its time is up, or
-    /// else the scope's oldest if too many of the scope's keys are young. `keys` is the number of keys in the scope.
+    /// Returns the next key that should stop being young, with its tenant: one whose time is up, or else the scope's first
+    /// if too many of the scope's keys are young. `keys` is the number of keys in the scope.
     pub(super) fn next_expired(&self, scope: SearchScope, keys: u64, now: Instant) -> Option<(Slot, u32)> {
-        let first = |queue: &BTreeMap<u64, Slot>| {
-            let slot = *queue.values().next()?;
-            self.entries.get(&slot).map(|entry| (slot, entry))
+        let first_from = |queue: &BTreeMap<Position, Slot>, youth| {
+            let (_, slot) = queue.range((youth, 0)..).next()?;
+            self.entries.get(slot).map(|entry| (*slot, entry))
         };
-        let is_old = |(_, entry): &(Slot, &Entry)| now.saturating_duration_since(entry.since) > limits::YOUNG;
-        let too_many = |queue: &&BTreeMap<u64, Slot>| {
+        let first = |queue| first_from(queue, Youth::Closed);
+        let is_old = |(_, entry): &(Slot, &Entry)| {
+            let (youth, _) = entry.position;
+            now.saturating_duration_since(entry.since) > youth.lasts()
+        };
+        let too_many = |queue: &&BTreeMap<Position, Slot>| {
             let most = if keys < limits::FEWEST_WITH_YOUNG { 0 } else { keys / 2 };
             queue.len() as u64 > most
         };
-        let old = first(&self.oldest_first).filter(is_old);
+        let mut oldest =
+            [Youth::Closed, Youth::Temporary].into_iter().filter_map(|youth| first_from(&self.all, youth));
+        let old = oldest.find(is_old);
         let expired = old.or_else(|| self.queue(scope).filter(too_many).and_then(first));
         expired.map(|(slot, entry)| (slot, entry.tenant))
     }
 
-    fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<u64, Slot>> {
-        scope.map_or(Some(&self.oldest_first), |tenant| self.by_tenant.get(&tenant))
+    fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<Position, Slot>> {
+        scope.map_or(Some(&self.all), |tenant| self.by_tenant.get(&tenant))
     }
 
-    /// The young keys of a scope, oldest first.
+    /// The young keys of a scope: the temporary files last, and otherwise the oldest first.
     pub(super) fn in_scope(&self, scope: SearchScope) -> impl Iterator<Item = Slot> + '_ {
         self.queue(scope).into_iter().flat_map(BTreeMap::values).copied()
     }
@@ -141,8 +180,6 @@ impl YoungKeys {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn of(young: &YoungKeys, scope: SearchScope) -> Vec<Slot> {
@@ -153,7 +190,7 @@ mod tests {
     fn the_oldest_keys_expire_by_age_or_when_too_many_are_young() {
         let (mut young, begin) = (YoungKeys::default(), Instant::now());
         for (slot, tenant) in [(7, 1), (3, 2), (5, 1), (9, 1)] {
-            young.insert(slot, tenant, None, begin);
+            young.insert(slot, tenant, Youth::Closed, None, begin);
         }
         assert_eq!((of(&young, None), of(&young, Some(1))), (vec![7, 3, 5, 9], vec![7, 5, 9]));
         assert_eq!(young.next_expired(None, 8, begin), None, "half of all");
@@ -162,7 +199,7 @@ mod tests {
         assert_eq!(young.next_expired(Some(2), 4, begin), None);
         assert_eq!(young.next_expired(Some(2), 3, begin), Some((3, 2)), "in a store of few keys");
         let later = begin + limits::YOUNG + Duration::from_millis(1);
-        young.insert(4, 2, None, later);
+        young.insert(4, 2, Youth::Closed, None, later);
         assert_eq!(young.next_expired(Some(2), 1000, later), Some((7, 1)), "in any scope");
         for slot in [7, 3, 5, 9] {
             young.remove(slot);
@@ -172,10 +209,24 @@ mod tests {
     }
 
     #[test]
+    fn a_temporary_file_outlasts_other_young_keys_but_not_its_own_time() {
+        let mut young = YoungKeys::default();
+        let begin = Instant::now();
+        young.insert(1, 1, Youth::Temporary, None, begin);
+        young.insert(2, 1, Youth::Closed, None, begin);
+        assert_eq!(of(&young, Some(1)), [2, 1]);
+        assert_eq!(young.next_expired(None, 3, begin), Some((2, 1)), "too many are young");
+        let later = begin + limits::RENAME_AWAITED;
+        young.insert(2, 1, Youth::Closed, None, later);
+        assert_eq!(young.next_expired(None, 1000, later), None);
+        assert_eq!(young.next_expired(None, 1000, later + Duration::from_millis(1)), Some((1, 1)));
+    }
+
+    #[test]
     fn what_is_held_is_counted_and_given_back_once() {
         let (mut young, now, heat) = (YoungKeys::default(), Instant::now(), Heat::new(1, 3));
-        young.insert(1, 1, Some(NodeId(8)), now);
-        young.insert(2, 1, None, now);
+        young.insert(1, 1, Youth::Closed, Some(NodeId(8)), now);
+        young.insert(2, 1, Youth::Closed, None, now);
         young.hold(1, heat);
         young.hold(6, heat);
         assert_eq!((young.all_held(), young.held_len()), (vec![(1, heat)], 1));

@@ -9,7 +9,7 @@ use super::audit::Nodes;
 use super::{Index, Node, NodeId, NodeState};
 use crate::config::limits;
 use crate::error::Result;
-use crate::key::Digest;
+use crate::key::{Digest, is_temporary_name};
 use crate::os::Timespec;
 use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
@@ -94,6 +94,9 @@ impl Index {
             let (by, key, tenant) = (self.by(id, opener), self.key_hash(id.slot()), self.order_tenant(id));
             let (order, is_linked) = self.order_and_links(tenant.number);
             order.finished_in(tenant, id, key, by, is_linked);
+            if is_temporary_name(&self.at(id.slot()).name) {
+                self.order.await_rename(id.slot(), tenant.number);
+            }
             self.newest = Some(id);
             self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
             // Age more young keys than a close adds, so that they do not pile up in a store that evicts nothing yet.

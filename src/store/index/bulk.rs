@@ -11,7 +11,7 @@ use super::children::Children;
 use super::tenant_entry::Usage;
 use super::{Directory, FIRST_COOKIE, Index, Node, NodeId, NodeState};
 use crate::error::{Error, Kind, Result};
-use crate::key::{Key, RecordKind};
+use crate::key::{Key, RecordKind, is_temporary_name};
 use crate::long_step::{LongStep, Phase};
 use crate::os::FileHandle;
 use crate::store::evict::{Heat, Slot};
@@ -76,6 +76,7 @@ struct Notes {
     hashes: Vec<u64>,
     positions: Vec<Position>,
     directories: Vec<Slot>,
+    temporary_files: Vec<Slot>,
     totals: HashMap<u32, Totals>,
 }
 
@@ -132,6 +133,9 @@ impl Group {
             Some(_) => notes.directories.push(slot),
             None => self.keys.push((slot, heat)),
         }
+        if dir.is_none() && is_temporary_name(name) {
+            notes.temporary_files.push(slot);
+        }
         let usage = Usage { bytes: blocks * 512, keys: dir.is_none().into() };
         let pinned_bytes = if pinned { usage.bytes } else { 0 };
         let keys_with_bytes = u64::from(dir.is_none() && blocks > 0);
@@ -180,6 +184,7 @@ impl<'a> BulkLoad<'a> {
         self.notes.hashes.extend(notes.hashes);
         self.notes.positions.extend(notes.positions);
         self.notes.directories.extend(notes.directories);
+        self.notes.temporary_files.extend(notes.temporary_files);
         for (tenant, more) in notes.totals {
             self.notes.totals.entry(tenant).or_default().add(more);
         }
@@ -211,6 +216,10 @@ impl<'a> BulkLoad<'a> {
             index.nodes[parent as usize].dir.iter_mut().for_each(|dir| dir.subdirs += 1);
             index.tally_linked(slot);
             index.tally_changed(slot, 0);
+        }
+        for &slot in &self.notes.temporary_files {
+            let tenant = index.at(slot).tenant;
+            index.order.await_rename(slot, tenant);
         }
         for (&number, &Totals { nodes, usage, keys_with_bytes, pinned_bytes }) in &self.notes.totals {
             index.tenant_numbers.count_nodes(number, nodes);

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use super::order_file::{NO_RANK, SavedRank};
 use crate::error::{Error, Kind, Result};
-use crate::key::{Key, RecordKind};
+use crate::key::{Key, RecordKind, is_temporary_name};
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Attr, FileHandle, Timespec, memory};
 use crate::store::Store;
@@ -321,6 +321,9 @@ fn link(
     index.join(id, row.blocks, attr.mtime)?;
     if is_value {
         index.order.restored(id.slot(), row.heat);
+        if is_temporary_name(name) {
+            index.order.await_rename(id.slot(), tenant);
+        }
     }
     let above = index.dir_mut(parent)?;
     (above.attr, above.dirty) = (attr, dirty);
