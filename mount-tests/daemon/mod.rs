@@ -2,6 +2,7 @@
 
 mod at_rest;
 mod awake;
+mod busy_hand_over;
 mod cases;
 mod container;
 mod disk_faults;

@@ -72,6 +72,7 @@ use super::open_files::request::{Position, WriteRequest};
 use super::reply::{Answer, TimedAttr, errno};
 use super::schedule::{Plan, send};
 use super::stand_in::About;
+use super::takeover::gate::Waiter;
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode};
@@ -141,7 +142,7 @@ impl InHand<'_> {
         run: fn(&Fs, Caller, &RequestName) -> Result<()>,
     ) {
         let locked = self.locker(req, [name.parent; 2]);
-        let plan = self.plan_names(locked, &[&name]);
+        let plan = Plan { work: Work::Free, ..self.plan_names(locked, &[&name]) };
         self.schedule_locked(locked, None, plan, reply, move |fs, _| run(fs, locked.who, &name), send);
     }
 }
@@ -366,7 +367,9 @@ impl Filesystem for Dispatcher {
             // What it comes back for is this daemon's.
             return fs.open(who, ino, flags, reply);
         }
-        fs.gate.pass(who, reply, ReplyOpen::error, move |reply| later.open(who, ino, flags, reply));
+        fs.gate.pass(who, Waiter::Open, reply, ReplyOpen::error, move |reply| {
+            later.open(who, ino, flags, reply)
+        });
     }
 
     /// Only where the kernel checks no permissions: those of root, then.
@@ -405,11 +408,7 @@ impl Filesystem for Dispatcher {
         fs.store.note_value_created(locked.who.tid);
         let later = Arc::clone(&fs);
         let create = move |reply| later.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
-        if !locked.may_retry {
-            // The gate may refuse a request, which needs a retry.
-            return create(reply);
-        }
-        fs.gate.pass(opener, reply, ReplyCreate::error, create);
+        fs.create_behind_gate(locked, reply, create);
     }
 
     fn tmpfile(
@@ -427,7 +426,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
         let (later, locked) = (Arc::clone(&fs), fs.creator(req, parent, owner));
         fs.store.note_value_created(locked.who.tid);
-        fs.gate.pass(locked.who, reply, ReplyCreate::error, move |reply| {
+        fs.gate.pass(locked.who, Waiter::Open, reply, ReplyCreate::error, move |reply| {
             later.tmpfile(locked, NewMode { mode, umask }, Flags(flags), reply)
         });
     }

@@ -3,6 +3,7 @@
 //! If such a request waited, every look-up and change in the directory would wait behind it, each for its own turn. So it is answered with
 //! ESTALE. The kernel drops its locks and walks the path again, and the first request of that walk waits instead. A call that names no
 //! directory on its way (a bare name, on a mount whose permissions the kernel does not check) sends no such request, and waits locked.
+//! A CREATE waits for a hand-over in the same way.
 //!
 //! # Calls that wait for a removal (docs/reference/removals.md)
 //!
@@ -24,11 +25,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use fuser::INodeNo;
+use fuser::{INodeNo, ReplyCreate};
 
 use super::Fs;
 use super::caller::Caller;
+use super::reply::errno;
 use super::schedule::{Finish, Plan, Run};
+use super::takeover::gate::Waiter;
 use super::writes::ticket::Call;
 use crate::error::{Error, Kind, Result};
 use crate::store::{Backlog, NOWHERE, NodeId};
@@ -59,10 +62,19 @@ enum Obstacle {
 
 enum Stage {
     Sent(Obstacle),
+    /// The retry will wait at the gate of a hand-over.
+    SentFromGate,
     /// The retry has waited for all of `--fence-wait`.
     TimedOut,
     /// The retry is under way, and may still wait with its locks.
     Walking,
+}
+
+impl Stage {
+    /// Whether the first request of the retry has yet to come.
+    fn is_sent(&self) -> bool {
+        matches!(self, Stage::Sent(_) | Stage::SentFromGate)
+    }
 }
 
 struct Retry {
@@ -130,13 +142,17 @@ impl Fs {
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
         let is_retry = stage.is_some();
         if may_retry && let Some(backlog) = backlog {
-            return answer(self, reply, Err(self.retry_unlocked(locked, Obstacle::Backlog(backlog))));
+            return answer(
+                self,
+                reply,
+                Err(self.retry_unlocked(locked, Stage::Sent(Obstacle::Backlog(backlog)))),
+            );
         }
         let waits = plan.waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |fs: &Arc<Fs>, reply: R, done: Result<T>| match done {
             // A removal that has overtaken the request uses up the retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
-                answer(fs, reply, Err(fs.retry_unlocked(locked, Obstacle::Fence(dir))));
+                answer(fs, reply, Err(fs.retry_unlocked(locked, Stage::Sent(Obstacle::Fence(dir)))));
             }
             Err(e) if e.kind() == Kind::Stale && is_retry => {
                 answer(fs, reply, Err(Error::new(Kind::Busy, "another removal has overtaken the call")));
@@ -153,9 +169,33 @@ impl Fs {
         self.once_cleared(Obstacle::Backlog(backlog), move |fs, _| fs.schedule(plan, reply, run, answer));
     }
 
+    /// Lets a CREATE through the gate of a hand-over, or has it wait there, without its directory's lock if it can.
+    pub(super) fn create_behind_gate(
+        self: &Arc<Self>,
+        locked: Locked,
+        reply: ReplyCreate,
+        create: impl FnOnce(ReplyCreate) + Send + 'static,
+    ) {
+        if !locked.may_retry {
+            // The gate may refuse a request, which needs a retry.
+            return create(reply);
+        }
+        let opener = Caller { call: locked.call, ..locked.who };
+        // The retry must be told from other calls, and must send a request before it takes the lock. A call that has
+        // reached a stand-in may have used its retry on the way there.
+        let can_wait_unlocked =
+            opener.tid != 0 && !self.settings.only_root_sees_it() && self.stand_in.is_none();
+        if !self.gate.is_closed() || !can_wait_unlocked {
+            return self.gate.pass(opener, Waiter::Create, reply, ReplyCreate::error, create);
+        }
+        // The next daemon inherits the ticket, if the retry comes too late for this one.
+        self.request_retry(opener, NOWHERE);
+        reply.error(errno(&self.retry_unlocked(locked, Stage::SentFromGate)));
+    }
+
     /// The ESTALE that makes the kernel drop its locks and walk the path again.
-    fn retry_unlocked(&self, locked: Locked, obstacle: Obstacle) -> Error {
-        self.locked.expect(locked, Stage::Sent(obstacle));
+    fn retry_unlocked(&self, locked: Locked, sent: Stage) -> Error {
+        self.locked.expect(locked, sent);
         // The permission check of the walk then sends a GETATTR.
         if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
             self.cache.forget_attributes(dir);
@@ -165,9 +205,8 @@ impl Fs {
 
     /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
     pub(super) fn expects_retry_in(&self, dir: NodeId) -> bool {
-        let is_sent = |retry: &Retry| {
-            matches!(retry.stage, Stage::Sent(_)) && retry.locked.dirs[0] == self.inodes.number(dir)
-        };
+        let is_sent =
+            |retry: &Retry| retry.stage.is_sent() && retry.locked.dirs[0] == self.inodes.number(dir);
         self.locked.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
@@ -178,9 +217,9 @@ impl Fs {
         parent: Option<INodeNo>,
         then: impl FnOnce(&Arc<Fs>) + Send + 'static,
     ) {
-        let sent = self.locked.with_retries(|retries| {
-            matches!(retries.get(&tid)?.stage, Stage::Sent(_)).then(|| retries.remove(&tid))?
-        });
+        let sent = self
+            .locked
+            .with_retries(|retries| retries.get(&tid)?.stage.is_sent().then(|| retries.remove(&tid))?);
         let Some(Retry { locked, stage, .. }) = sent else { return then(self) };
         let walk_on = move |fs: &Arc<Fs>, stage| {
             fs.locked.expect(locked, stage);
@@ -190,9 +229,13 @@ impl Fs {
             }
             then(fs);
         };
+        let is_unlocked = parent.is_none_or(|dir| !locked.dirs.contains(&dir));
         match stage {
-            Stage::Sent(obstacle) if parent.is_none_or(|dir| !locked.dirs.contains(&dir)) => {
-                self.once_cleared(obstacle, walk_on)
+            Stage::Sent(obstacle) if is_unlocked => self.once_cleared(obstacle, walk_on),
+            Stage::SentFromGate if is_unlocked => {
+                let fs = Arc::clone(self);
+                let opener = Caller { call: locked.call, ..locked.who };
+                self.gate.pass_retry(opener, move || walk_on(&fs, Stage::Walking));
             }
             _ => walk_on(self, Stage::Walking),
         }

@@ -88,7 +88,7 @@ struct Fs {
     retries: open_files::retried_lookups::Retries,
     locked: locked_dirs::LockedDirs,
     streams: virtual_files::streams::Streams,
-    gate: takeover::release::Gate,
+    gate: takeover::gate::Gate,
     /// Set in a stand-in.
     stand_in: Option<stand_in::StandIn>,
     held: takeover::held::HeldRequests,

@@ -21,11 +21,12 @@
 //!    reason.
 //! 2. The old daemon saves the eviction order and syncs its data to the disk.
 //!    It still serves requests during this step.
-//! 3. The old daemon waits up to 10 seconds for programs to close the files that are open for writing.
+//! 3. The old daemon waits for programs to close the files that are open for writing.
 //!    On a mount without passthrough, where reads go through the daemon, it also waits for files that are
 //!    open for reading.
-//!    New opens are delayed meanwhile.
-//!    If such a file is still open after the wait, calls on it fail with ESTALE.
+//!    Each file gets 10 seconds from the start of this step, or from its open if that is later.
+//!    New opens are delayed meanwhile, for up to 1.25 seconds at a time.
+//!    If a file is still open after its time, calls on it fail with ESTALE once the new daemon takes over.
 //!    The log names the programs that were still writing.
 //! 4. The old daemon closes its data, and the new daemon takes over.
 //!    This works even while a tenant is being cleared.
@@ -38,6 +39,11 @@
 //!   The new daemon checks that in step 4.
 //!   If the reserves do not fit, the new daemon exits, and the supervisor process starts another daemon with
 //!   the options from before the reload.
+//! - If slow writers overlap so that step 3 has not ended after 20 seconds, new opens wait until it ends.
+//!   It ends after 40 seconds at the latest.
+//! - A create that step 3 delays keeps its directory locked if root made the mount with `--no-allow-other`, or if
+//!   the daemon cannot see the program's process.
+//!   A busy program that needs this directory before it closes its file, as for a rename, may then run out of time.
 //! - If the new version needs other FUSE features than the mount was made with, it cannot take the mount
 //!   over.
 //!   The supervisor then starts a daemon of the supervisor's own version.

@@ -29,7 +29,9 @@ impl TenantDeclarer {
             store.tenant_node(tenant).into_iter().for_each(|node| cache.forget_attributes(node));
         };
         let declared = store.declare_tenants(file, &touched);
-        cache.settle(FORGET_WAIT);
+        if !cache.is_settled_within(FORGET_WAIT) {
+            log::warn!("gave up after {FORGET_WAIT:?} on a close that waits for a locked directory");
+        }
         declared
     }
 }

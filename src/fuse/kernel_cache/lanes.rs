@@ -72,6 +72,11 @@ impl Lanes {
         self.add(lane, |queued| queued.push_front(invalidation));
     }
 
+    /// Whether any invalidation is queued or under way.
+    pub(super) fn is_busy(&self) -> bool {
+        !self.waiting.lock().is_empty()
+    }
+
     /// Takes the first `count` invalidations out of a lane that has more than `limit`.
     pub(super) fn take_excess(&self, lane: Lane, limit: usize, count: usize) -> Vec<Invalidation> {
         let mut waiting = self.waiting.lock();

@@ -28,7 +28,7 @@
 //!   path.
 //!
 //! Each tenant's queue of invalidations is bounded. While it has more than 128 entries, each close in that
-//! tenant waits until two invalidations are done. The invalidations of a removal go before all others.
+//! tenant waits until two invalidations are done, except during a hand-over. The invalidations of a removal go before all others.
 //!
 //! Closes wait when the invalidations of the kernel's cache fall behind. Invalidating an evicted key takes
 //! its directory's lock in the kernel, and the invalidating thread gets that lock no more often than any
@@ -112,6 +112,8 @@ pub(super) struct KernelCache {
     has_inherited_listings: AtomicBool,
     replaced: Mutex<HashSet<NodeId>>,
     maps_uncached: AtomicBool,
+    /// Set while a hand-over waits for closes.
+    is_catching_up_paused: AtomicBool,
     /// Each request that waits for a fence holds a clone of this.
     fenced_requests: Arc<()>,
     /// The invalidations that removals could not wait for, each with the directory of a tenant in its scope.
@@ -144,6 +146,7 @@ impl KernelCache {
             has_inherited_listings: AtomicBool::new(false),
             replaced: Mutex::default(),
             maps_uncached: AtomicBool::new(false),
+            is_catching_up_paused: AtomicBool::new(false),
             fenced_requests: Arc::default(),
             overdue: Mutex::default(),
         }
@@ -230,12 +233,26 @@ impl KernelCache {
             own.into_iter().for_each(|entries| unawaited.push(lane, entries));
             return then();
         }
-        let excess = unawaited.take_excess(lane, MOST_QUEUED, AWAITED_PER_CLOSE * values);
+        let excess = match self.is_catching_up_paused.load(Ordering::Relaxed) {
+            true => Vec::new(),
+            false => unawaited.take_excess(lane, MOST_QUEUED, AWAITED_PER_CLOSE * values),
+        };
         if own.is_none() && excess.is_empty() {
             return then();
         }
         let jobs = own.into_iter().chain(excess).chain([Invalidation::Then(Box::new(carry(then)))]);
         jobs.for_each(|next| awaited.push(lane, next));
+    }
+
+    /// Sets whether closes wait only for their own entries. A hand-over needs that, since it waits for closes and may
+    /// hold requests that have locked directories. It ends soon, and the next daemon has the kernel forget every entry.
+    pub(super) fn pause_catching_up(&self, is_paused: bool) {
+        self.is_catching_up_paused.store(is_paused, Ordering::Relaxed);
+    }
+
+    /// Whether an invalidation that a request may wait for is queued or under way.
+    pub(super) fn has_awaited_invalidations(&self) -> bool {
+        self.awaited.lock().as_ref().is_some_and(|lanes| lanes.is_busy())
     }
 
     fn lane_of(&self, invalidation: &Invalidation) -> Lane {
@@ -245,13 +262,11 @@ impl KernelCache {
         self.inodes.node(*ino).and_then(|id| self.store.home_of(id)).ok().map(|home| home.number)
     }
 
-    /// Waits for the invalidations that requests wait for, at most `wait`.
-    pub(super) fn settle(&self, wait: Duration) {
+    /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
+    pub(super) fn is_settled_within(&self, wait: Duration) -> bool {
         let (sender, receiver) = mpsc::channel();
         self.invalidate(Invalidation::Settled { _tell: sender });
-        if receiver.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
-            log::warn!("gave up after {wait:?} on a close that waits for a locked directory");
-        }
+        receiver.recv_timeout(wait) != Err(mpsc::RecvTimeoutError::Timeout)
     }
 
     /// Whether a removal has closed the fence of a node's tenant.

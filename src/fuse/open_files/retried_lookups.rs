@@ -84,6 +84,13 @@ impl Retries {
         self.with(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
     }
 
+    /// The threads whose open is being retried and has not reached its file yet, each with the open's flags.
+    pub(crate) fn walking_opens(&self) -> Vec<(u32, Flags)> {
+        let threads = self.threads.lock();
+        let pending = threads.iter().filter(|(_, retry)| Instant::now() < retry.until);
+        pending.filter_map(|(tid, retry)| Some((*tid, retry.ticket.walking_open()?))).collect()
+    }
+
     /// Takes the open that was reserved for the caller, if `id` is its inode.
     pub(super) fn take_reserved(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
         self.with(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))

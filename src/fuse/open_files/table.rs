@@ -336,9 +336,11 @@ impl OpenFileTable {
         self.tables.lock().nodes.values().filter(|open| open.backing.is_some()).map(described).collect()
     }
 
-    /// Whether anything is open but for reading by the kernel itself.
-    pub(crate) fn need_the_daemon(&self) -> bool {
-        self.tables.lock().handles.values().any(|handle| handle.needs_daemon())
+    /// The numbers of the handles that would fail without this daemon, each with the thread that opened it.
+    pub(crate) fn served_by_daemon(&self) -> Vec<(u64, u32)> {
+        let tables = self.tables.lock();
+        let served = tables.handles.iter().filter(|(_, handle)| handle.needs_daemon());
+        served.map(|(number, handle)| (*number, handle.opened_by)).collect()
     }
 
     /// What is open and needs the daemon, in words: for the log, when it is given up.

@@ -26,6 +26,8 @@
 //!   swapping it at that moment.
 
 pub(super) mod connection;
+mod drain;
+pub(super) mod gate;
 pub(super) mod held;
 pub(super) mod release;
 mod sweep;

@@ -1,30 +1,30 @@
 //! How a daemon lets go of a connection that another one is to take over: no request is lost between them.
 //!
-//! First the *gate* is closed: new opens are taken and not answered, until nobody has a file open that only this daemon can
-//! serve. Then the event loops are led away from the kernel: their descriptor becomes a socket, from which each gets one
+//! First the *gate* is closed (`gate.rs`): new opens are taken and not answered, until each file that only this daemon can
+//! serve is closed or has had its time (`drain.rs`). Then the event loops are led away from the kernel: their descriptor becomes a socket, from which each gets one
 //! message that has it *rest*; a loop that already waits in the kernel takes a request of ours before. What they had taken
 //! is answered through the socket, from which a thread forwards it. At the end the kernel is told to ask again whatever has no answer, and
 //! keeps it for the next daemon. Before Linux 6.9 it cannot: the held opens then get ESTALE, and their retries reach the next daemon.
+//!
+//! INVARIANT: no step waits for anything that may depend on a request which is held at the gate, or left unread.
 
+use std::collections::HashSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use fuser::Errno;
-use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
+use super::drain::{Drain, OpenFiles, OpenId, Turn};
+use super::gate::Waiter;
 use super::sweep;
 use crate::channels::threads::LEAVE;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
-use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::REST;
-use crate::fuse::writes::ticket::Call;
 use crate::os::device::{Number, duplicate};
 use crate::os::kernel::{self, Feature};
 use crate::os::mounts::number_of;
@@ -33,14 +33,17 @@ use crate::sync::spawn;
 
 /// How long a daemon serves at least before it lets go.
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
-/// How long to wait altogether for programs that have a file open which the next daemon cannot serve.
+/// How long to wait for each open file that the next daemon cannot serve.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
 /// The same for the stand-in of a store that is being opened, since every hit waits for its end.
 const INTERIM_DRAIN_WAIT: Duration = Duration::from_secs(1);
-/// How long the gate stays closed for them at a time: one of them may need to open another file first.
-const GATE_WAIT: Duration = Duration::from_millis(250);
-const GATE_OPEN: Duration = Duration::from_millis(50);
-const DRAIN_POLL: Duration = Duration::from_millis(1);
+/// How often the files are looked at while the gate is open. It stays open at least so long.
+const OPEN_POLL: Duration = Duration::from_millis(50);
+/// The same while it is closed.
+const CLOSED_POLL: Duration = Duration::from_millis(1);
+/// How long invalidations get once the event loops rest. One that takes longer may need a lock that is held for an unread
+/// request, and the next daemon has the kernel forget every entry anyway.
+const INVALIDATION_WAIT: Duration = Duration::from_millis(50);
 /// How long what is under way may take.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 /// How long the hand-over waits for the kernel to drop its unused entries.
@@ -49,103 +52,6 @@ const DROP_WAIT: Duration = Duration::from_secs(20);
 const MOST_ANSWER_BYTES: usize = (1 << 20) + 4096;
 /// The message that ends the thread which forwards answers. No answer looks like it.
 const END: &[u8] = b"end";
-
-/// An open that waits at the gate.
-struct HeldOpen {
-    who: Caller,
-    /// Serves it if called with `true`, and refuses it otherwise.
-    finish: Box<dyn FnOnce(bool) + Send>,
-}
-
-/// Whether opens are answered, and how many event loops rest.
-#[derive(Default)]
-pub(in crate::fuse) struct Gate {
-    closed: AtomicBool,
-    /// Opens that wait, while it is closed.
-    held: Mutex<Option<Vec<HeldOpen>>>,
-    resting: Mutex<Resting>,
-    changed: Condvar,
-}
-
-#[derive(Default)]
-struct Resting {
-    loops: usize,
-    /// How often the loops were sent back to work.
-    woken: u64,
-}
-
-impl Gate {
-    pub(in crate::fuse) fn is_closed(&self) -> bool {
-        self.closed.load(Ordering::Acquire)
-    }
-
-    /// Lets a request that opens something through, or holds it. `fail` answers the request with an error.
-    pub(in crate::fuse) fn pass<R: Send + 'static>(
-        &self,
-        who: Caller,
-        reply: R,
-        fail: fn(R, Errno),
-        open: impl FnOnce(R) + Send + 'static,
-    ) {
-        if self.is_closed()
-            && let Some(held) = &mut *self.held.lock()
-        {
-            let finish =
-                Box::new(move |is_served| if is_served { open(reply) } else { fail(reply, Errno::ESTALE) });
-            return held.push(HeldOpen { who, finish });
-        }
-        open(reply);
-    }
-
-    fn close(&self) {
-        self.held.lock().get_or_insert_default();
-        self.closed.store(true, Ordering::Release);
-    }
-
-    /// What was held is done after all.
-    fn open(&self) {
-        self.closed.store(false, Ordering::Release);
-        for open in self.held.lock().take().into_iter().flatten() {
-            (open.finish)(true);
-        }
-    }
-
-    /// Sends what was held into the kernel's retry. No loop may read from the kernel any more.
-    fn refuse(&self, fs: &Fs) {
-        for HeldOpen { who, finish } in self.held.lock().replace(Vec::new()).into_iter().flatten() {
-            if let Call::Open(flags) = who.call {
-                fs.inodes.note_refused_open(who.tid, flags.0);
-            }
-            finish(false);
-        }
-    }
-
-    /// What was held is the next daemon's: it has no answer, not even an error, as dropping it would give.
-    fn abandon(&self) {
-        std::mem::forget(self.held.lock().replace(Vec::new()));
-    }
-
-    /// For an event loop: rests until it is sent back to work, or the process ends.
-    pub(in crate::fuse) fn rest(&self) {
-        let mut resting = self.resting.lock();
-        let before = resting.woken;
-        resting.loops += 1;
-        self.changed.notify_all();
-        self.changed.wait_while(&mut resting, |resting| resting.woken == before);
-    }
-
-    fn wait_for_rest(&self, loops: usize) -> bool {
-        let mut resting = self.resting.lock();
-        !self.changed.wait_while_for(&mut resting, |r| r.loops < loops, SETTLE_WAIT).timed_out()
-    }
-
-    fn wake(&self) {
-        let mut resting = self.resting.lock();
-        resting.loops = 0;
-        resting.woken += 1;
-        self.changed.notify_all();
-    }
-}
 
 /// A test that makes sure itself that its clients have come back can do without this wait.
 fn least_service() -> Duration {
@@ -198,25 +104,49 @@ impl ReleasePlan {
         self.empty_large_cache(&fs, mountpoint, connection);
         fs.store.prepare_hand_over();
         let drain_wait = if fs.store.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
-        let deadline = Instant::now() + drain_wait;
+        fs.cache.pause_catching_up(true);
+        let drained = self.drain(&fs, &root, Drain::begin(drain_wait, Instant::now()));
+        fs.cache.pause_catching_up(false);
+        drained?;
+        tell_given_up(&fs.opens.needing_the_daemon(), drain_wait);
+        fs.store.note_hand_over();
+        fs.inodes.end_journal(fs.opens.nodes());
+        self.ask_again()
+    }
+
+    /// Closes the gate in turns, until the event loops rest for good. After an error the gate is open.
+    fn drain(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, mut drain: Drain) -> Result<()> {
         loop {
             fs.gate.close();
-            let is_last = Instant::now() >= deadline;
-            let done =
-                if self.drained(&fs) || is_last { self.divert_loops(&fs, &root, is_last) } else { Ok(false) };
+            let done = self.take_turn(fs, root, &mut drain);
             if matches!(done, Ok(true)) {
-                if is_last {
-                    tell_given_up(&fs.opens.needing_the_daemon(), drain_wait);
-                }
-                fs.gate.abandon();
-                fs.store.note_hand_over();
-                fs.inodes.end_journal(fs.opens.nodes());
-                return self.ask_again();
+                return Ok(());
             }
+            let left = fs.awaited_files(&mut drain);
             fs.gate.open();
             done?;
-            std::thread::sleep(GATE_OPEN);
+            fs.outwait(left, &mut drain);
+            // Calls would otherwise wait while the stop syncs all that was written meanwhile.
+            if let Err(e) = fs.store.sync_names() {
+                log::info!("cannot prepare the hand-over: {e}");
+            }
         }
+    }
+
+    /// Returns whether the event loops have come to rest for good within one turn.
+    fn take_turn(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, drain: &mut Drain) -> Result<bool> {
+        let turn = drain.next_turn(Instant::now());
+        while fs.wait_for_files(turn, drain) {
+            // The pool may be opening files that have passed the gate.
+            fs.workers.settle_pool(SETTLE_WAIT);
+            if fs.awaited_files(drain).is_empty() && self.divert_loops(fs, root, drain)? {
+                return Ok(true);
+            }
+            if Instant::now() >= turn.until {
+                break;
+            }
+        }
+        Ok(false)
     }
 
     /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
@@ -232,22 +162,9 @@ impl ReleasePlan {
         fs.workers.settle_pool(SETTLE_WAIT);
     }
 
-    /// Waits a little until nothing is open that only this daemon can serve.
-    fn drained(&self, fs: &Fs) -> bool {
-        let until = Instant::now() + GATE_WAIT;
-        while fs.needs_this_daemon() {
-            if Instant::now() >= until {
-                return false;
-            }
-            std::thread::sleep(DRAIN_POLL);
-        }
-        fs.workers.settle_pool(SETTLE_WAIT);
-        true
-    }
-
     /// Has all loops rest and all answers given; whether it stays so. What was opened at the last moment is a reason to
-    /// go back, unless there is no more time.
-    fn divert_loops(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, is_last: bool) -> Result<bool> {
+    /// go back.
+    fn divert_loops(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, drain: &mut Drain) -> Result<bool> {
         let failed = |e| Error::os("cannot create the socket for the hand-over", e);
         let (loops, answers) = UnixDatagram::pair().map_err(failed)?;
         // More than anybody is allowed by default, for reads that are answered through it.
@@ -271,21 +188,23 @@ impl ReleasePlan {
                 }
             })
         });
-        let rests = rest.is_ok() && fs.gate.wait_for_rest(all);
-        fs.settle(SETTLE_WAIT);
-        let stays = rests && (is_last || !fs.needs_this_daemon());
+        let rests = rest.is_ok() && fs.gate.wait_for_rest(all, SETTLE_WAIT);
+        // The close of an awaited file may need a request that no loop reads now, so it is not waited for.
+        let may_stay = rests && fs.awaited_files(drain).is_empty();
+        if may_stay {
+            fs.workers.settle(SETTLE_WAIT);
+        }
+        let stays = may_stay && fs.awaited_files(drain).is_empty();
         if stays {
-            // They wait for something, and have done nothing yet.
-            fs.workers.fences().abandon(SETTLE_WAIT);
-            fs.streams.abandon(SETTLE_WAIT);
-            fs.settle(SETTLE_WAIT);
-            fs.held.pass_on();
-            if kernel::lacks(Feature::Resend) {
-                fs.gate.refuse(fs);
-            }
+            fs.pass_requests_on();
         } else {
             reads.iter().try_for_each(|read| read.becomes(self.kernel.as_fd()))?;
             fs.gate.wake();
+        }
+        // An answer that is on its way into the socket must still be forwarded.
+        fs.workers.settle(SETTLE_WAIT);
+        if !fs.cache.is_settled_within(INVALIDATION_WAIT) {
+            log::debug!("the hand-over does not wait for an invalidation that is slow");
         }
         loops.send(END).map_err(failed)?;
         if forwarder.join().is_err() {
@@ -343,14 +262,60 @@ fn forward_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
 }
 
 impl Fs {
-    /// Whether anything is open that no other daemon can serve: what is written, what the daemon copies, control files.
-    fn needs_this_daemon(&self) -> bool {
-        self.opens.need_the_daemon() || self.streams.are_open() || self.channels.is_binding()
+    /// The open files that no other daemon can serve, and whose time is not over: what is written, what the daemon copies,
+    /// and the files in `.fencefs`.
+    fn awaited_files(&self, drain: &mut Drain) -> OpenFiles {
+        let mut open = OpenFiles::new();
+        open.extend(self.opens.served_by_daemon().into_iter().map(|(fh, tid)| (OpenId::Value(fh), tid)));
+        open.extend(self.streams.openers().into_iter().map(|(fh, tid)| (OpenId::Virtual(fh), tid)));
+        open.extend(self.channels.is_binding().then_some((OpenId::Channels, 0)));
+        drain.awaited(open, Instant::now())
     }
 
-    /// Waits until what was begun is done and answered.
-    fn settle(&self, wait: Duration) {
-        self.workers.settle(wait);
-        self.cache.settle(wait);
+    /// Waits with the gate closed until no file is awaited. Returns `false` if the turn ends first.
+    fn wait_for_files(&self, turn: Turn, drain: &mut Drain) -> bool {
+        loop {
+            let awaited = self.awaited_files(drain);
+            let now = Instant::now();
+            if awaited.is_empty() || now >= turn.until {
+                return awaited.is_empty();
+            }
+            if now < turn.admits_until {
+                self.admit_needed_opens(&awaited);
+            }
+            std::thread::sleep(CLOSED_POLL);
+        }
+    }
+
+    /// Serves the held opens that may keep an awaited file from being closed: those of its own thread, and those that
+    /// hold a directory's lock while a close waits for an invalidation.
+    fn admit_needed_opens(&self, awaited: &OpenFiles) {
+        let threads: HashSet<u32> = awaited.values().copied().filter(|tid| *tid != 0).collect();
+        let needs_locks = self.cache.has_awaited_invalidations();
+        self.gate.admit(|tid, waiter| threads.contains(&tid) || needs_locks && waiter == Waiter::Create);
+    }
+
+    /// Waits with the gate open until none of `files` is awaited, or the last turn is due.
+    fn outwait(&self, mut files: OpenFiles, drain: &mut Drain) {
+        loop {
+            std::thread::sleep(OPEN_POLL);
+            let awaited = self.awaited_files(drain);
+            files.retain(|id, _| awaited.contains_key(id));
+            if files.is_empty() || drain.is_last_turn_due(Instant::now()) {
+                return;
+            }
+        }
+    }
+
+    /// Leaves the requests that wait for something, and have done nothing yet, to the next daemon.
+    fn pass_requests_on(&self) {
+        self.workers.fences().abandon(SETTLE_WAIT);
+        self.streams.abandon(SETTLE_WAIT);
+        self.workers.settle(SETTLE_WAIT);
+        self.held.pass_on();
+        for (tid, flags) in self.retries.walking_opens() {
+            self.inodes.note_refused_open(tid, flags.0);
+        }
+        self.gate.pass_on(&self.inodes, !kernel::lacks(Feature::Resend));
     }
 }

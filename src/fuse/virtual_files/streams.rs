@@ -195,9 +195,9 @@ impl Streams {
         before
     }
 
-    /// Whether any virtual file is open.
-    pub(in crate::fuse) fn are_open(&self) -> bool {
-        !self.tables.lock().streams.is_empty()
+    /// The handles of the open files, each with the thread that opened it.
+    pub(in crate::fuse) fn openers(&self) -> Vec<(u64, u32)> {
+        self.tables.lock().streams.iter().map(|(handle, stream)| (*handle, stream.opener)).collect()
     }
 
     /// Nobody has the file open any more; the lines that were begun and not carried out.

@@ -89,6 +89,14 @@ impl Ticket {
         }
     }
 
+    /// The flags of the call, if it is an open whose second walk has not ended.
+    pub(crate) fn walking_open(&self) -> Option<Flags> {
+        match (self.call, &self.walk) {
+            (Call::Open(flags), Walk::NotStarted | Walk::UnderWay) => Some(flags),
+            _ => None,
+        }
+    }
+
     /// Records a LOOKUP; whether it can be part of the retry. The last name may be asked twice: once to revalidate its entry.
     pub(crate) fn look_up(&mut self, name: &EntryName) -> bool {
         let is_covered = !matches!(&self.walk, Walk::Ended { at, .. } if at != name);

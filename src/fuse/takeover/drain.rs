@@ -1,0 +1,119 @@
+//! Decides which open files a hand-over waits for, and for how long it closes the gate meanwhile.
+//!
+//! Each file gets the same time to be closed, counted from its open or from the start of the hand-over. The gate closes in
+//! *turns*, so that no open waits long. After a turn that has failed, it stays open until the files that outlasted the turn
+//! are closed or overdue. Slow writers can overlap without end, so the last turn lasts until no file is awaited.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// The first turn, which suffices for quick puts. A file that stays open for good costs other opens no more than this.
+const FIRST_TURN: Duration = Duration::from_millis(250);
+/// Each further turn but the last.
+const TURN: Duration = Duration::from_millis(1250);
+
+/// Identifies something that is open, and that no other daemon can serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum OpenId {
+    /// A value, by the number of its handle.
+    Value(u64),
+    /// A file in `.fencefs`, by the number of its handle.
+    Virtual(u64),
+    /// The sockets that are being bound for the client library.
+    Channels,
+}
+
+/// The open files, each with the thread that opened it, or 0 if that is unknown.
+pub(super) type OpenFiles = HashMap<OpenId, u32>;
+
+/// One period in which the gate is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Turn {
+    /// Until then, the gate admits the opens that an awaited file may depend on. It cannot do so throughout, because a
+    /// thread may always open its next file before its last one is closed.
+    pub(super) admits_until: Instant,
+    pub(super) until: Instant,
+}
+
+/// The deadlines of one hand-over.
+pub(super) struct Drain {
+    /// The time that each file gets.
+    wait: Duration,
+    /// When the last turn begins.
+    last_turn_at: Instant,
+    /// From then on no file is awaited, however young.
+    end: Instant,
+    has_had_turn: bool,
+    deadlines: HashMap<OpenId, Instant>,
+}
+
+impl Drain {
+    pub(super) fn begin(wait: Duration, now: Instant) -> Drain {
+        Drain {
+            wait,
+            last_turn_at: now + 2 * wait,
+            end: now + 4 * wait,
+            has_had_turn: false,
+            deadlines: HashMap::new(),
+        }
+    }
+
+    /// Returns those of the `open` files whose time is not over. A file's time begins at the first call that names it.
+    pub(super) fn awaited(&mut self, mut open: OpenFiles, now: Instant) -> OpenFiles {
+        self.deadlines.retain(|id, _| open.contains_key(id));
+        let deadline = self.end.min(now + self.wait);
+        open.retain(|id, _| now < *self.deadlines.entry(*id).or_insert(deadline));
+        open
+    }
+
+    pub(super) fn is_last_turn_due(&self, now: Instant) -> bool {
+        now >= self.last_turn_at
+    }
+
+    pub(super) fn next_turn(&mut self, now: Instant) -> Turn {
+        if self.is_last_turn_due(now) {
+            return Turn { admits_until: now + self.wait / 3, until: self.end };
+        }
+        let length = if self.has_had_turn { TURN } else { FIRST_TURN };
+        self.has_had_turn = true;
+        Turn { admits_until: now + length / 3, until: now + length }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WAIT: Duration = Duration::from_secs(10);
+
+    fn awaited(drain: &mut Drain, open: &[u64], now: Instant) -> Vec<u64> {
+        let awaited = drain.awaited(open.iter().map(|number| (OpenId::Value(*number), 0)).collect(), now);
+        open.iter().copied().filter(|number| awaited.contains_key(&OpenId::Value(*number))).collect()
+    }
+
+    #[test]
+    fn each_file_gets_the_whole_wait_until_the_hand_over_must_end() {
+        let begun = Instant::now();
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        let mut drain = Drain::begin(WAIT, begun);
+        assert_eq!(awaited(&mut drain, &[1], at(0)), [1]);
+        assert_eq!(awaited(&mut drain, &[1, 2], at(9)), [1, 2]);
+        assert_eq!(awaited(&mut drain, &[1, 2], at(10)), [2]);
+        assert_eq!(awaited(&mut drain, &[1, 2, 3], at(18)), [2, 3]);
+        assert_eq!(awaited(&mut drain, &[1, 2, 4], at(39)), [4]);
+        assert_eq!(awaited(&mut drain, &[4, 5], at(40)), [0; 0]);
+        assert_eq!(drain.deadlines.len(), 2, "closed files are forgotten");
+    }
+
+    #[test]
+    fn only_the_last_turn_is_long_and_it_outlasts_all_that_it_admits() {
+        let begun = Instant::now();
+        let mut drain = Drain::begin(WAIT, begun);
+        assert_eq!(drain.next_turn(begun).until, begun + FIRST_TURN);
+        let late = begun + 2 * WAIT - Duration::from_millis(1);
+        let turn = drain.next_turn(late);
+        assert_eq!(turn.until, late + TURN);
+        let last = drain.next_turn(turn.until);
+        assert!(last.admits_until + WAIT < last.until);
+    }
+}

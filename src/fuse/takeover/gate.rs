@@ -1,0 +1,155 @@
+//! The gate, at which new opens wait during a hand-over, and where the event loops rest at its end.
+//!
+//! The kernel locks a directory for a CREATE, and an open file may need that lock before it is closed: for a rename, or for
+//! an invalidation that its close waits for. So a CREATE is sent into the kernel's retry where that is possible, and the
+//! first request of that retry waits here instead (`fuse/locked_dirs.rs`).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use fuser::Errno;
+use parking_lot::{Condvar, Mutex};
+
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::writes::ticket::Call;
+
+/// The kind of a request that waits at the gate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::fuse) enum Waiter {
+    /// An OPEN or a TMPFILE, for which the kernel holds no lock.
+    Open,
+    /// A CREATE, for which the kernel has locked the directory.
+    Create,
+    /// The first request of a CREATE's retry.
+    Retry,
+}
+
+struct HeldOpen {
+    who: Caller,
+    waiter: Waiter,
+    /// Serves the request if called with `true`, and refuses it otherwise.
+    finish: Box<dyn FnOnce(bool) + Send>,
+}
+
+/// Whether opens are answered, and how many event loops rest.
+#[derive(Default)]
+pub(in crate::fuse) struct Gate {
+    closed: AtomicBool,
+    /// Opens that wait, while it is closed.
+    held: Mutex<Option<Vec<HeldOpen>>>,
+    resting: Mutex<Resting>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Resting {
+    loops: usize,
+    /// How often the loops were sent back to work.
+    woken: u64,
+}
+
+impl Gate {
+    pub(in crate::fuse) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Lets a request that opens something through, or holds it. `fail` answers the request with an error.
+    pub(in crate::fuse) fn pass<R: Send + 'static>(
+        &self,
+        who: Caller,
+        waiter: Waiter,
+        reply: R,
+        fail: fn(R, Errno),
+        open: impl FnOnce(R) + Send + 'static,
+    ) {
+        self.hold(
+            who,
+            waiter,
+            move |is_served| if is_served { open(reply) } else { fail(reply, Errno::ESTALE) },
+        );
+    }
+
+    /// Lets the first request of a CREATE's retry through, or holds it. It is never refused, since the kernel retries
+    /// only once. It opens nothing, so the rest of its call can go to the next daemon.
+    pub(in crate::fuse) fn pass_retry(&self, who: Caller, serve: impl FnOnce() + Send + 'static) {
+        self.hold(who, Waiter::Retry, move |_| serve());
+    }
+
+    fn hold(&self, who: Caller, waiter: Waiter, finish: impl FnOnce(bool) + Send + 'static) {
+        if self.is_closed()
+            && let Some(held) = &mut *self.held.lock()
+        {
+            return held.push(HeldOpen { who, waiter, finish: Box::new(finish) });
+        }
+        finish(true);
+    }
+
+    pub(super) fn close(&self) {
+        self.held.lock().get_or_insert_default();
+        self.closed.store(true, Ordering::Release);
+    }
+
+    /// Serves what was held, and holds nothing more.
+    pub(super) fn open(&self) {
+        self.closed.store(false, Ordering::Release);
+        let held = self.held.lock().take();
+        for open in held.into_iter().flatten() {
+            (open.finish)(true);
+        }
+    }
+
+    /// Serves the held requests that `is_chosen` accepts, by their thread and kind. The gate stays closed.
+    pub(super) fn admit(&self, is_chosen: impl Fn(u32, Waiter) -> bool) {
+        for open in self.take(|open| is_chosen(open.who.tid, open.waiter)) {
+            (open.finish)(true);
+        }
+    }
+
+    fn take(&self, is_chosen: impl Fn(&HeldOpen) -> bool) -> Vec<HeldOpen> {
+        let mut held = self.held.lock();
+        held.iter_mut().flat_map(|held| held.extract_if(.., |open| is_chosen(open))).collect()
+    }
+
+    /// Leaves the held requests to the next daemon, and tells it which calls have used their retry. If the kernel
+    /// `resends` the requests, they get no answer. Otherwise they are sent into its retry. No loop may read from the
+    /// kernel any more.
+    pub(super) fn pass_on(&self, inodes: &Inodes, resends: bool) {
+        for HeldOpen { who, waiter, finish } in self.take(|_| true) {
+            if let Call::Open(flags) = who.call
+                && (!resends || waiter == Waiter::Retry)
+            {
+                inodes.note_refused_open(who.tid, flags.0);
+            }
+            if resends {
+                // Dropping the reply would answer it.
+                std::mem::forget(finish);
+            } else {
+                finish(false);
+            }
+        }
+    }
+
+    /// For an event loop: rests until it is sent back to work, or the process ends.
+    pub(in crate::fuse) fn rest(&self) {
+        let mut resting = self.resting.lock();
+        let before = resting.woken;
+        resting.loops += 1;
+        self.changed.notify_all();
+        self.changed.wait_while(&mut resting, |resting| resting.woken == before);
+    }
+
+    /// Returns whether so many loops rest within `wait`.
+    pub(super) fn wait_for_rest(&self, loops: usize, wait: Duration) -> bool {
+        let mut resting = self.resting.lock();
+        !self.changed.wait_while_for(&mut resting, |r| r.loops < loops, wait).timed_out()
+    }
+
+    /// Sends the resting loops back to work.
+    pub(super) fn wake(&self) {
+        let mut resting = self.resting.lock();
+        resting.loops = 0;
+        resting.woken += 1;
+        self.changed.notify_all();
+    }
+}
