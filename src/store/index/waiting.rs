@@ -63,6 +63,8 @@ struct WaitingPut {
     place: Place,
     tenant: u32,
     adds: Usage,
+    /// The put overwrites a value, which nobody can evict until the put has ended.
+    is_overwrite: bool,
     shares: [Share; 3],
     /// When this put or an earlier one last came closer to its room.
     advanced_at: Option<Instant>,
@@ -100,13 +102,22 @@ pub(in crate::store) struct WaitingPuts {
 }
 
 impl WaitingPuts {
-    pub(in crate::store) fn join(&mut self, tenant: u32, adds: Usage) -> Place {
+    pub(in crate::store) fn join(&mut self, tenant: u32, adds: Usage, is_overwrite: bool) -> Place {
         let place = Place(self.arrivals);
         self.arrivals += 1;
         let share = |account: Account| Share { account, need: account.of(adds), freed: 0, ceiling: None };
         let shares = Account::all_of(tenant).map(share);
         let signal = Arc::default();
-        self.puts.push(WaitingPut { place, tenant, adds, shares, advanced_at: None, has_news: true, signal });
+        self.puts.push(WaitingPut {
+            place,
+            tenant,
+            adds,
+            is_overwrite,
+            shares,
+            advanced_at: None,
+            has_news: true,
+            signal,
+        });
         place
     }
 
@@ -185,6 +196,12 @@ impl WaitingPuts {
             sum.add(put.adds);
         }
         sum
+    }
+
+    /// The places of the waiting overwrites of a tenant, or for `None` of the store.
+    pub(in crate::store) fn overwrites(&self, tenant: Option<u32>) -> impl Iterator<Item = Place> {
+        let counts = move |put: &&WaitingPut| put.is_overwrite && tenant.is_none_or(|it| it == put.tenant);
+        self.puts.iter().filter(counts).map(|put| put.place)
     }
 
     /// Wakes the puts that a change in this tenant may help, or for `None` all of them.

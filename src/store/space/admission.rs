@@ -318,7 +318,8 @@ mod tests {
                 self.puts[number].is_admitted = true;
                 return;
             }
-            let place = put.place.unwrap_or_else(|| self.queue.join(0, Usage { bytes: put.bytes, keys: 1 }));
+            let place =
+                put.place.unwrap_or_else(|| self.queue.join(0, Usage { bytes: put.bytes, keys: 1 }, false));
             self.puts[number].place = Some(place);
             self.queue.note_lack(place, Account::StoreBytes, self.used, Crowd::SIZE - put.bytes);
             if self.evictable == 0 {

@@ -23,7 +23,7 @@ impl Capacity<'_> {
         adds: Usage,
         admit: impl FnOnce(&mut Index) -> T,
     ) -> Result<T> {
-        let mut queued = Queued::outside(self.index, put.tenant, adds);
+        let mut queued = Queued::outside(self.index, put, adds);
         loop {
             let mut index = self.index.lock();
             let room_under = |level: &Level| self.room(&index, *level, put, adds, queued.place());
@@ -55,6 +55,7 @@ impl Capacity<'_> {
                     self.wake_keeper();
                 }
                 Sequel::Sleep if queued.sleep(level.limit) => {}
+                Sequel::Refuse if queued.steps_back(level.limit) => {}
                 Sequel::Sleep | Sequel::Refuse => return Err(self.no_room_under(level)),
             }
         }

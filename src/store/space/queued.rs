@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use super::admission::{Room, deadline};
 use super::limit::Limit;
+use super::tally::Put;
 use crate::store::index::Index;
 use crate::store::index::check::{Checked, Guard};
 use crate::store::index::tenant_entry::Usage;
@@ -12,16 +13,17 @@ use crate::store::index::waiting::Place;
 /// A put that may have to wait for room. Dropping it locks the index, if it is in the queue.
 pub(super) struct Queued<'a> {
     index: &'a Checked,
-    tenant: u32,
+    put: Put,
     adds: Usage,
     place: Option<Place>,
     first_slept_at: Option<Instant>,
+    has_stepped_back: bool,
 }
 
 impl<'a> Queued<'a> {
     /// A put that has not joined the queue. Most puts find room, and never join.
-    pub(super) fn outside(index: &'a Checked, tenant: u32, adds: Usage) -> Self {
-        Queued { index, tenant, adds, place: None, first_slept_at: None }
+    pub(super) fn outside(index: &'a Checked, put: Put, adds: Usage) -> Self {
+        Queued { index, put, adds, place: None, first_slept_at: None, has_stepped_back: false }
     }
 
     pub(super) fn place(&self) -> Place {
@@ -32,7 +34,7 @@ impl<'a> Queued<'a> {
     pub(super) fn join(&mut self, rooms: &[Room]) -> Place {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
-            let place = index.waiting.join(self.tenant, self.adds);
+            let place = index.waiting.join(self.put.tenant, self.adds, self.put.replaces.is_some());
             note_lacks(&mut index, place, rooms);
             place
         })
@@ -50,6 +52,20 @@ impl<'a> Queued<'a> {
         if let Some(place) = self.place.take() {
             index.waiting.leave(place, true);
         }
+    }
+
+    /// Gives up the put's place, once, if a later overwrite waits under `limit`. That overwrite keeps its old value
+    /// from eviction, so this put may need it to end first. Returns whether the put has left the queue.
+    pub(super) fn steps_back(&mut self, limit: Limit) -> bool {
+        let place = self.place();
+        let mut index = self.index.lock();
+        if self.has_stepped_back || !index.waiting.overwrites(limit.tenant()).any(|other| other > place) {
+            return false;
+        }
+        index.waiting.leave(place, false);
+        self.place = None;
+        self.has_stepped_back = true;
+        true
     }
 
     /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping

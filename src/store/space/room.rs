@@ -6,7 +6,8 @@
 //! The room that a close has freed stays its own, and all other free room goes to the close that has waited
 //! longest. A later close evicts for itself, and waits for an earlier one only if both values cannot fit at
 //! once. Only a tenant that never evicts, and a close within a [reserve](../capacity.md#reserves) that finds
-//! nothing to evict, may take the room of an earlier close.
+//! nothing to evict, may take the room of an earlier close. A close that would otherwise fail lets a later
+//! overwrite go first, since that keeps its old value from eviction.
 //!
 //! If a close lacks room because other values are being closed at the same moment, it waits for them. It
 //! fails after two seconds in which neither it nor an earlier close has come closer to its room. While the

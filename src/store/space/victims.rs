@@ -249,10 +249,15 @@ impl<'a> Victims<'a> {
         match search {
             Search::Found(id) => Choice::Take { id, is_from_reserve },
             Search::Again => Choice::Again,
-            // Only the room of other waiting puts is lacking.
-            Search::Nothing if self.level.lacking(index) == 0 => Choice::NoVictim(End::RoomComes),
+            Search::Nothing if self.is_behind_other_puts(index) => Choice::NoVictim(End::RoomComes),
             Search::Nothing => Choice::NoVictim(self.capacity.end_without_victim(index, self.level.limit)),
         }
+    }
+
+    /// Returns whether other waiting puts have the lacking room, or an earlier one keeps its old value from eviction.
+    fn is_behind_other_puts(&self, index: &Index) -> bool {
+        let mut overwrites = index.waiting.overwrites(self.level.limit.tenant());
+        self.level.lacking(index) == 0 || overwrites.any(|place| place < self.by.place())
     }
 
     pub(super) fn note_evicted(&mut self, victim: &Victim<'_>) {

@@ -113,3 +113,32 @@ fn small_puts_neither_take_the_room_of_a_large_one_nor_wait_for_it() {
         bench.sound();
     }
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_put_lets_a_later_overwrite_go_first_if_it_needs_the_room_of_the_old_value() {
+    let bench = of_size(100);
+    put(&bench, b"idle", &kib(20)).unwrap();
+    put(&bench, b"old", &kib(60)).unwrap();
+    let store = Arc::clone(&bench);
+    let overwrite = Arc::new(std::sync::OnceLock::new());
+    let started = Arc::clone(&overwrite);
+    // The overwrite joins the queue while the large put deletes its first victim.
+    let start_overwrite = move || {
+        started.get_or_init(|| {
+            let writer = Arc::clone(&store);
+            let thread = std::thread::spawn(move || put(&writer, b"old", &kib(4)).map(drop));
+            while store.index.lock().waiting.overwrites(None).next().is_none() {
+                std::thread::yield_now();
+            }
+            thread
+        });
+    };
+    fail::cfg_callback("evict.record", start_overwrite).unwrap();
+    let published = put(&bench, b"large", &kib(80));
+    fail::remove("evict.record");
+    let thread = Arc::into_inner(overwrite).and_then(std::sync::OnceLock::into_inner).unwrap();
+    thread.join().unwrap().unwrap();
+    published.unwrap();
+    assert_eq!(bench.usage(None).0, 84 * KIB);
+}
