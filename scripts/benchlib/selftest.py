@@ -168,9 +168,13 @@ def test_day() -> None:
     calls = [call("a", "close", 9, 21, errno.ESTALE), call("a", "rename", 11, 12, 0), call("a", "close", 1, 2, errno.ESTALE),
              call("b", "close", 11, 12, errno.ESTALE), call("a", "close", 21, 22, errno.ESTALE), call("a", "close", 11, 12, errno.ENOSPC)]
     calm, removal = verdict.tallies(events, Record(calls, [Wrong("a", "wrong bytes", 3)])).values()
-    expect(calm.forbidden == {"close ESTALE": 1, "a got wrong bytes": 1}, "nothing may fail without an event")
+    expect(calm.forbidden == {"a got close ESTALE": 1, "a got wrong bytes": 1}, "nothing may fail without an event")
     expect(removal.allowed == {"close ESTALE": 1} and (removal.puts, removal.longest_seconds) == (1, 12), "a call counts where it ends")
-    expect(removal.forbidden == {"close ESTALE": 2, "close ENOSPC": 1}, "an event excuses no other tenant, later put or other errno")
+    expect(removal.forbidden == {"a got close ESTALE": 1, "b got close ESTALE": 1, "a got close ENOSPC": 1},
+           "an event excuses no other tenant, later put or other errno")
+    crash = verdict.Event("crash", 0, verdict.DEATH)
+    lost = [crash.allows(call(tenant, "create", 1, 2, errno.ENOENT)) for tenant in ("vllm", "sglang")]
+    expect(lost == [True, False], "a crash loses only directories that were made on demand")
     figures = {"large put beside small ones": 2.0, "large put alone": 1.0, "lateness of expiry under overload": math.inf,
                "lateness of retention under overload": 2.0}
     results = {"is_complete": True, "events": {"a reload, with a stand-in": vars(removal)}, "figures": figures}

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
-from soaklib.calls import Call
+from soaklib.calls import ENGINES, Call
 from soaklib.load import Record
 
 # Pairs of a call's name and an errno's name.
@@ -23,6 +23,9 @@ def failures(**calls_by_errno: str) -> Failures:
 NONE = failures()
 # docs/operators.md, "When the daemon dies", and docs/semantics.md, "Temporary files".
 DEATH = failures(ECONNABORTED=ALL_CALLS, ESTALE="write, close, fstat, read, close after reading", ENOENT="rename")
+# docs/capacity.md, "Directories": a daemon's death also loses the empty directories of the engines that make them on demand.
+LOST_DIRECTORY = failures(ENOENT="mkdir, create")
+DIRECTORY_MAKERS = {engine.tenant for engine in ENGINES if engine.backend.makes_directories}
 # docs/operators.md and docs/reference/operations.md, "The stand-in". These apply only if the log says that a stand-in has served.
 STAND_IN = failures(ENOSPC=PUT_CALLS, ENOENT=PUT_CALLS, ESTALE=PUT_CALLS)
 # docs/removals.md, "During a removal", and docs/reference/removals.md, "Descriptors from before a removal".
@@ -45,7 +48,9 @@ class Event:
 
     def allows(self, call: Call) -> bool:
         is_affected = self.tenant in (None, call.tenant) and call.operation_began < self.settled
-        return is_affected and (call.name, errno.errorcode[call.error]) in self.allowed
+        loses_directories = self.allowed >= DEATH and call.tenant in DIRECTORY_MAKERS
+        allowed = self.allowed | LOST_DIRECTORY if loses_directories else self.allowed
+        return is_affected and (call.name, errno.errorcode[call.error]) in allowed
 
 
 @dataclasses.dataclass
@@ -64,8 +69,11 @@ class Tally:
             self.longest_seconds = call.ended - call.began
             self.longest_call = call.name
         if call.error:
-            counter = self.allowed if event.allows(call) else self.forbidden
-            counter[f"{call.name} {errno.errorcode[call.error]}"] += 1
+            failure = f"{call.name} {errno.errorcode[call.error]}"
+            if event.allows(call):
+                self.allowed[failure] += 1
+            else:
+                self.forbidden[f"{call.tenant} got {failure}"] += 1
         elif call.name == "rename":
             self.puts += 1
 
