@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -21,7 +22,7 @@ from soaklib.load import Load
 from soaklib.verdict import Tally, event_at, tallies
 
 # The log of a day with faults shows so many lines of each event.
-SHOWN_LOG_LINES = 8
+SHOWN_LOG_LINES = 20
 
 
 def arguments() -> argparse.Namespace:
@@ -51,8 +52,12 @@ def live(args: argparse.Namespace) -> tuple[Day, dict[str, Tally]]:
 
 
 def log_excerpt(day: Day) -> list[str]:
-    by_event = itertools.groupby(day.host.log, lambda entry: event_at(day.events, entry[0]))
-    return [f"log of {event.name}: {message}" for event, entries in by_event for _, message in itertools.islice(entries, SHOWN_LOG_LINES)]
+    """Shows only one of the messages that differ in nothing but names and numbers, so that they hide no rare one."""
+    lines = []
+    for event, entries in itertools.groupby(day.host.log, lambda entry: event_at(day.events, entry[0])):
+        distinct = {re.sub(r"\S*\d\S*", "", message): message for _, message in entries}
+        lines += [f"log of {event.name}: {message}" for message in itertools.islice(distinct.values(), SHOWN_LOG_LINES)]
+    return lines
 
 
 def show(day: Day, by_event: dict[str, Tally]) -> None:
