@@ -287,7 +287,10 @@ impl Filesystem for Dispatcher {
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Unlink, parent);
         screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
-        fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::unlink);
+        fs.remove_entry(req, RequestName::new(parent, name), reply, |fs, who, name| {
+            fs.supersede_refused_put(who, name)?;
+            fs.unlink(who, name)
+        });
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {

@@ -16,9 +16,10 @@ use parking_lot::Mutex;
 use super::Fs;
 use super::caller::Caller;
 use super::namespace::entry::RequestName;
-use super::reply::errno;
+use super::writes::EntryName;
 use super::writes::ticket::Call;
 use crate::control::stand_in::{Asked, Subject, Treatment, treatment};
+use crate::error::Result;
 use crate::os::kernel::{self, Feature};
 use crate::store::NodeId;
 pub(super) use subject::About;
@@ -38,6 +39,8 @@ pub(super) struct StandIn {
 
 enum Verdict {
     Serve,
+    /// The request unlinks a refused put, and may be served once [`Fs::supersede_refused_put`] has run.
+    ServeSuperseded,
     Hold,
     Fail(Errno),
 }
@@ -78,7 +81,7 @@ impl Fs {
         fail: fn(R, Errno),
     ) -> Option<R> {
         match verdict {
-            Verdict::Serve => return Some(reply),
+            Verdict::Serve | Verdict::ServeSuperseded => return Some(reply),
             Verdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
             Verdict::Fail(errno) => fail(reply, errno),
         }
@@ -92,9 +95,12 @@ impl Fs {
             (Treatment::Serve | Treatment::Warn, ..) => Verdict::Serve,
             (Treatment::Refuse, ..) => Verdict::Fail(Errno::ENOSPC),
             (Treatment::Fail, ..) => Verdict::Fail(Errno::ENODEV),
-            (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, Asked::Unlink) => self
-                .unlink_refused_put(stand_in, who, name)
-                .unwrap_or_else(|| self.wait_in_retry(stand_in, who, name)),
+            (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, Asked::Unlink) => {
+                match self.refused_put(who, name) {
+                    Some(_) => Verdict::ServeSuperseded,
+                    None => self.wait_in_retry(stand_in, who, name),
+                }
+            }
             (Treatment::Wait, Subject::Protected, About::NewName(name, _)) => {
                 self.wait_in_retry(stand_in, who, name)
             }
@@ -102,14 +108,18 @@ impl Fs {
         }
     }
 
-    /// If a put was refused under this name, has the store drop the key's older value.
-    fn unlink_refused_put(&self, stand_in: &StandIn, who: Caller, name: &RequestName) -> Option<Verdict> {
+    /// The entry of this name, if a stand-in has seen it created and now lacks it.
+    fn refused_put(&self, who: Caller, name: &RequestName) -> Option<EntryName> {
+        let stand_in = self.stand_in.as_ref()?;
         let at = self.named(who, name).ok()?.at;
-        stand_in.created.lock().peek(&(at.dir, at.name.clone()))?;
-        Some(match self.store.supersede_name(at.dir, &at.name) {
-            Ok(()) => Verdict::Serve,
-            Err(e) => Verdict::Fail(errno(&e)),
-        })
+        let was_created = stand_in.created.lock().contains(&(at.dir, at.name.clone()));
+        (was_created && self.subject_in_stand_in(who, About::Name(name)) == Subject::Unseen).then_some(at)
+    }
+
+    /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
+    /// not run on an event loop.
+    pub(super) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
+        self.refused_put(who, name).map_or(Ok(()), |at| self.store.supersede_name(at.dir, &at.name))
     }
 
     /// Has the kernel release the directory's lock and walk the path again, so that the call waits there.

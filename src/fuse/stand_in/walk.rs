@@ -12,6 +12,7 @@ use crate::control::stand_in::{Asked, Subject};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::entry::RequestName;
+use crate::fuse::reply::errno;
 use crate::os::calling_thread::{self, Purpose};
 use crate::store::{NodeId, User};
 
@@ -85,6 +86,11 @@ impl Fs {
             None if self.subject_in_stand_in(who, about) == Subject::Unseen => return Verdict::Hold,
             Some(Purpose::Other) | None => asked,
         };
-        self.judge(who, asked, about)
+        match (self.judge(who, asked, about), about) {
+            (Verdict::ServeSuperseded, About::Name(name)) => self
+                .supersede_refused_put(who, name)
+                .map_or_else(|e| Verdict::Fail(errno(&e)), |()| Verdict::Serve),
+            (verdict, _) => verdict,
+        }
     }
 }
