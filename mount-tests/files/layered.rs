@@ -66,6 +66,22 @@ fn a_put_that_spans_a_removal_is_not_published() {
     each(|m| check_puts_around(m, |m| m.control("remove-all tenant=default wait=60s").0.unwrap()));
 }
 
+/// The fail point keeps the timer from discarding the first file, which it does within 0.1 s.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_put_that_starts_over_right_after_a_removal_succeeds() {
+    each_with(
+        |b| b.arg("--defer-temp-files").env("FAILPOINTS", "close.overdue=sleep(2000)"),
+        |m| {
+            write_layer(m, "key", 0);
+            m.control("remove-all tenant=default wait=60s").0.unwrap();
+            fs::write(m.key("key.tmp"), "whole").unwrap();
+            assert_eq!(rename(m, "key"), Ok(()));
+            assert_eq!(fs::read(m.key("key")).unwrap(), b"whole");
+        },
+    );
+}
+
 #[test]
 fn a_put_whose_first_part_was_evicted_is_not_published() {
     let evict_all = |m: &Mount| {

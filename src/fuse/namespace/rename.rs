@@ -107,6 +107,12 @@ impl Fs {
         let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
         let (mut source, target) =
             (self.store.child(from.dir, &from.name), self.store.child(to.dir, &to.name));
+        if source.is_some() {
+            // A removal has taken the caller's closed temporary file, so the name belongs to the newer value.
+            own.take_if(|own| {
+                own.state(Write::is_deferred) && own.home.fence.admits(own.home.epoch).is_err()
+            });
+        }
         if how != RenameHow::Exchange {
             self.refuse_unfinished(target)?;
             self.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
