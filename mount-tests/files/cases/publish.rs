@@ -101,7 +101,7 @@ for i in range(150):
     });
 }
 
-/// A program that is killed between its temporary file and the rename leaves a key like any other, which eviction takes; one
+/// A program that is killed between its temporary file and the rename leaves a key, which eviction takes last at first; one
 /// that is killed before its close leaves nothing.
 #[test]
 fn u023_temporary_files_of_the_killed() {
@@ -136,7 +136,10 @@ fn u023_temporary_files_of_the_killed() {
             during.run("fd = os.open(M + '/c.tmp', os.O_CREAT | os.O_WRONLY); os.write(fd, bytes(8000000))");
             m.crash();
             assert!(is_empty_dir(&m.store.join("data/.staging")) && !m.key("c.tmp").exists());
-            shell(m, "for i in $(seq 60); do head -c 1M /dev/zero > $M/k$i; done; [ ! -e $M/b.bin_123.tmp ]; [ -e $M/k1 ]").ok();
+            shell(m, "for i in $(seq 60); do head -c 1M /dev/zero > $M/k$i; done").ok();
+            assert!(m.key("b.bin_123.tmp").exists(), "a rename may still come");
+            m.control("evict to=0").0.unwrap();
+            assert_eq!(m.status_number("keys"), 0);
         },
     );
 }
