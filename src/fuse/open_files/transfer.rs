@@ -7,7 +7,7 @@
 //! The daemon copies a write that may wait for the disk or for room into a buffer. A write of less than 256 KiB takes
 //! its length and 4 KiB, and a longer one takes 2 MiB. While these buffers fill their
 //! [budget](../operators.md#a-large-store), the daemon reads further requests only as fast as writes end, so the calls
-//! of all tenants can be slower.
+//! of all tenants can be slower. If no write ends for a second, one write that may evict gets a buffer beyond the budget.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,6 +33,7 @@ const INLINE_READ_BYTES: u32 = 64 << 10;
 const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
 
 /// How long an event loop waits for the budget of a write's buffer. It then makes the write itself, without a copy.
+/// A write that may evict must not run there, so it gets a buffer beyond the budget.
 const BUDGET_WAIT: Duration = Duration::from_secs(1);
 
 impl Fs {
@@ -112,17 +113,15 @@ impl Fs {
             || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
         let capacity = self.store.capacity();
         let needs_room = || capacity.has_filesystem_quota() || capacity.could_fill_disk(data.len() as u64);
-        if !request.is_direct(data.len())
-            && !needs_grant()
-            && !needs_room()
-            && self.written_behind(request.fh).is_none()
-        {
+        let may_evict = || needs_grant() || needs_room();
+        if !request.is_direct(data.len()) && !may_evict() && self.written_behind(request.fh).is_none() {
             return self.write_and_answer(request, data, false, reply);
         }
         let bytes = WriteBuffer::memory_for(request.offset, data.len());
-        let Some(charge) = self.workers.write_budget().charge(bytes, BUDGET_WAIT) else {
-            return self.write_and_answer(request, data, true, reply);
-        };
+        let charge = self.workers.write_budget().charge(bytes, BUDGET_WAIT);
+        if charge.is_none() && !may_evict() {
+            return self.write_and_answer(request, data, false, reply);
+        }
         let fs = Arc::clone(self);
         match WriteBuffer::copy_of(data, request.offset) {
             Ok(data) => self.workers.run(move || {
