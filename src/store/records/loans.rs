@@ -13,10 +13,9 @@ impl Records<'_> {
         self.probe(most, false);
     }
 
-    /// [`Records::probe_deleted`] for as many records as the turn allows. Returns whether some are left.
+    /// [`Records::probe_deleted`] for as many records as the turn allows. Returns whether it could go on at once.
     pub(in crate::store) fn probe_deleted_in_turn(&self, turn: Turn) -> bool {
-        while self.index.lock().loans.deleted.len() > 0 {
-            self.probe_deleted(1);
+        while self.probe(1, false) {
             if turn.is_over() {
                 return true;
             }
@@ -58,12 +57,13 @@ impl Records<'_> {
         }
     }
 
-    fn probe(&self, most: usize, of_removals: bool) {
+    /// Returns `false` if the list has ended, or if a record must be asked about again later.
+    fn probe(&self, most: usize, of_removals: bool) -> bool {
         for _ in 0..most {
             let mut index = self.index.lock();
             let (may_be_in_trash, loans) = (of_removals && index.has_undeleted(), &mut index.loans);
             let Some(loan) = (if of_removals { &mut loans.removed } else { &mut loans.deleted }).pop() else {
-                return;
+                return false;
             };
             drop(index);
             let found = self.stat_by_handle(loan.handle);
@@ -74,9 +74,13 @@ impl Records<'_> {
                 // A record that keeps a name is in the quarantine, or belongs to another node.
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
                 // Ask again in the next round.
-                _ => return index.note_deleted(loan, of_removals),
+                _ => {
+                    index.note_deleted(loan, of_removals);
+                    return false;
+                }
             }
         }
+        true
     }
 
     fn held_loans(&self) -> Vec<Loan> {
