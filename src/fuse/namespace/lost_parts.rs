@@ -17,6 +17,9 @@
 //! The mount remembers the last 65,536 temporary files that no program has renamed or unlinked, by digests of
 //! their paths and only in memory. It keeps them through reloads, take-overs and restarts by its supervisor, but
 //! not through an unmount.
+//!
+//! These paths do not follow the rename of a directory. A file that has lost a part is not refused under its
+//! directory's new name. Under the old name, the next put without O_TRUNC or O_EXCL is refused once.
 
 use std::fs::File;
 
