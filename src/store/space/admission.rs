@@ -147,10 +147,15 @@ pub(super) fn sequel(limit: Limit, end: End) -> Sequel {
 }
 
 /// When a sleeping put fails. Its time begins anew whenever it or an earlier put comes closer to its room, which
-/// happens only a limited number of times. It has longer while the disk `is_deleting` a victim.
-pub(super) fn deadline(first_slept_at: Instant, advanced_at: Option<Instant>, is_deleting: bool) -> Instant {
+/// happens only a limited number of times. It has longer while it `awaits_another`: the deletion of a victim, or an
+/// earlier put, whose failure would free room.
+pub(super) fn deadline(
+    first_slept_at: Instant,
+    advanced_at: Option<Instant>,
+    awaits_another: bool,
+) -> Instant {
     let begun = advanced_at.map_or(first_slept_at, |at| at.max(first_slept_at));
-    begun + if is_deleting { limits::VICTIM_WAIT } else { limits::ROOM_WAIT }
+    begun + if awaits_another { limits::VICTIM_WAIT } else { limits::ROOM_WAIT }
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ impl Capacity<'_> {
                     levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
                     self.wake_keeper();
                 }
-                Sequel::Sleep if queued.sleep(level.limit) => {}
+                Sequel::Sleep if queued.sleep(level.limit, &rooms) => {}
                 Sequel::Refuse if queued.steps_back(level.limit) => {}
                 Sequel::Sleep | Sequel::Refuse => return Err(self.no_room_under(level)),
             }

@@ -69,14 +69,15 @@ impl<'a> Queued<'a> {
     }
 
     /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping
-    /// if that deadline has passed.
-    pub(super) fn sleep(&mut self, limit: Limit) -> bool {
+    /// if that deadline has passed. `rooms` are what the put has found.
+    pub(super) fn sleep(&mut self, limit: Limit, rooms: &[Room]) -> bool {
         stall!("reserve.pause");
         let place = self.place();
         let first_slept_at = *self.first_slept_at.get_or_insert_with(Instant::now);
         let mut index = self.index.lock();
         let is_deleting = index.leaving_keys(limit.tenant()).next().is_some();
-        let deadline = deadline(first_slept_at, index.waiting.advanced_at(place), is_deleting);
+        let is_behind = rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0);
+        let deadline = deadline(first_slept_at, index.waiting.advanced_at(place), is_deleting || is_behind);
         if Instant::now() >= deadline {
             return false;
         }

@@ -11,7 +11,7 @@
 //!
 //! If a close lacks room because other values are being closed at the same moment, it waits for them. It
 //! fails after two seconds in which neither it nor an earlier close has come closer to its room. While the
-//! disk is deleting an evicted key, that time is 30 seconds.
+//! disk is deleting an evicted key, or an earlier close still waits, that time is 30 seconds.
 //!
 //! The command `evict` frees no more than the store had above its target when the command began.
 //!
@@ -110,7 +110,12 @@ impl Capacity<'_> {
                 Err(_) if self.reclaim_directories_for_room(level.limit) => {}
                 Err(end) => {
                     let index = self.index.lock();
-                    let may_pass = level.lacks_only_retained(&index, by.lacking(&index, level), by.adds());
+                    let lacking = by.lacking(&index, level);
+                    if lacking == 0 {
+                        // Room has just come. The put must check the limit again, since another put may take it.
+                        break End::Enough;
+                    }
+                    let may_pass = level.lacks_only_retained(&index, lacking, by.adds());
                     break if may_pass { End::MayPass } else { end };
                 }
             }

@@ -142,3 +142,34 @@ fn a_put_lets_a_later_overwrite_go_first_if_it_needs_the_room_of_the_old_value()
     published.unwrap();
     assert_eq!(bench.usage(None).0, 84 * KIB);
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_put_outlasts_an_earlier_one_that_fails() {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    let bench = of_size(100);
+    let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
+    let needs = crate::store::space::quota::SpaceRequest { bytes: 60 * KIB, key: true, is_content: true };
+    let _never_published = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap();
+    let pauses = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&pauses);
+    // The large put's time begins only after the small one's, which is running at its second pause.
+    let hold_first = move || {
+        if counted.fetch_add(1, Ordering::SeqCst) == 0 {
+            while counted.load(Ordering::SeqCst) < 3 {
+                std::thread::yield_now();
+            }
+        }
+    };
+    fail::cfg_callback("reserve.pause", hold_first).unwrap();
+    let store = Arc::clone(&bench);
+    let large = std::thread::spawn(move || put(&store, b"large", &kib(60)));
+    while pauses.load(Ordering::SeqCst) == 0 {
+        std::thread::yield_now();
+    }
+    let small = put(&bench, b"small", &kib(4));
+    fail::remove("reserve.pause");
+    assert_eq!(large.join().unwrap().unwrap_err().kind(), Kind::NoSpace);
+    small.unwrap();
+}
