@@ -142,8 +142,13 @@ impl Level {
     /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
     /// be evicted now. The keeper evicts any remainder later.
     pub(super) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
-        let target = self.size.saturating_sub(room).max(self.limit.used(index).saturating_sub(step));
-        Level { target, ..self }
+        let used = self.limit.used(index);
+        let target = self.size.saturating_sub(room);
+        // A new value counts twice until its reservation ends, so reservations do not show that a quota is exceeded.
+        if !self.limit.is_of_disk() && used.saturating_sub(self.limit.reserved(index)) <= self.size {
+            return Level { target, ..self };
+        }
+        Level { target: target.max(used.saturating_sub(step)), ..self }
     }
 }
 
