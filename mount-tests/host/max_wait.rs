@@ -87,20 +87,20 @@ fn an_overwritten_value_stays_away_even_if_the_mount_ends_in_the_scan() {
     );
 }
 
-/// The name of a file that is still open reaches the stand-in in an UNLINK, and not only in a LOOKUP.
+/// The kernel caches the name of a temporary file, so the stand-in gets its UNLINK without a LOOKUP.
 #[test]
 fn a_refused_put_can_be_unlinked_before_its_close() {
     with_slow_store(
-        r#"start; becomes ready; echo old > $M/key; crash
-           python3 - $M/key <<'PY'
+        r#"start; becomes ready; echo old > $M/key.tmp; crash
+           python3 - $M/key.tmp <<'PY'
 import contextlib, os, sys
 fd = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT)
 os.unlink(sys.argv[1])
 with contextlib.suppress(OSError):
     os.close(fd)
 PY
-           grep -q default/key $S/superseded; no_match 'blocking work' $W/log
-           release; [ ! -e $M/key ]; $F umount $R"#,
+           grep -q default/key.tmp $S/superseded; no_match 'blocking work' $W/log
+           release; [ ! -e $M/key.tmp ]; $F umount $R"#,
     );
 }
 
