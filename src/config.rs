@@ -412,6 +412,8 @@ pub mod limits {
     pub const DESCRIPTORS_FOR_OPEN_SHARDS: u64 = 16 * OPEN_SHARDS as u64;
     /// How long they are kept.
     pub const SHARDS_STAY_OPEN: Duration = Duration::from_secs(1);
+    /// The most threads of a walk whose steps mostly wait for the disk.
+    pub(crate) const DISK_WAITS_AT_ONCE: usize = 32;
     /// Threads that a start walks with, at most.
     pub const START_THREADS: usize = 8;
     /// Threads that a removal deletes with, at most.

@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use hashbrown::HashMap;
 use uuid::Uuid;
@@ -30,6 +30,7 @@ use crate::store::index::retentions::Retentions;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, Node, NodeId, NodeState, Nodes, ROOT};
 use crate::store::threads::pipeline;
+use crate::store::threads::walkers::Walkers;
 
 /// The keys that one thread encodes at a time.
 const ENCODED_AT_ONCE: usize = 4096;
@@ -124,22 +125,28 @@ impl Store {
     fn write_times(&self) -> Result<()> {
         let step = LongStep::begin(Phase::SavingDirectories);
         let is_dirty = |node: &Node| node.dir.as_ref().is_some_and(|dir| dir.dirty && dir.recorded);
-        for id in self.index.nodes_where(is_dirty) {
-            let times = self.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
-            let Ok((atime, mtime)) = times else { continue };
-            match self.set_times_on_disk(id, os::SetTime::At(atime), os::SetTime::At(mtime)) {
-                // The directory is gone, or a removal has closed the tenant's fence and will delete it.
-                Err(e)
-                    if matches!(e.kind(), Kind::Busy | Kind::Stale) || self.index.lock().dir(id).is_err() =>
-                {
-                    continue;
-                }
-                set => set?,
-            }
-            if let Ok(dir) = self.index.lock().dir_mut(id) {
-                dir.dirty = (dir.attr.atime, dir.attr.mtime) != (atime, mtime);
-            }
+        let dirs: Vec<NodeId> = self.index.nodes_where(is_dirty).collect();
+        // A record that is not cached costs a read of a busy disk, and clients may be waiting for all of them.
+        Walkers::waiting_for_disk(dirs.len(), &AtomicBool::new(false)).for_each(&dirs, |id, _| {
+            self.write_times_of(*id)?;
             step.advance(1);
+            Ok(())
+        })
+    }
+
+    fn write_times_of(&self, id: NodeId) -> Result<()> {
+        stall!("checkpoint.times");
+        let times = self.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
+        let Ok((atime, mtime)) = times else { return Ok(()) };
+        match self.set_times_on_disk(id, os::SetTime::At(atime), os::SetTime::At(mtime)) {
+            // The directory is gone, or a removal has closed the tenant's fence and will delete it.
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) || self.index.lock().dir(id).is_err() => {
+                return Ok(());
+            }
+            set => set?,
+        }
+        if let Ok(dir) = self.index.lock().dir_mut(id) {
+            dir.dirty = (dir.attr.atime, dir.attr.mtime) != (atime, mtime);
         }
         Ok(())
     }

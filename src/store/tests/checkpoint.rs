@@ -344,6 +344,36 @@ fn a_hand_over_saves_the_order_before_its_stop() {
     assert_eq!(state(&bench), saved);
 }
 
+/// One after another, each directory would cost the waiting clients a read of the disk.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_stop_writes_the_times_of_several_directories_at_once() {
+    let bench = Bench::new(StoreSettings::default());
+    for name in [b"a", b"b"] {
+        let dir = bench.make_dir(default_dir(&bench), name, owner()).unwrap();
+        put_in(&bench, dir, b"key", b"value").unwrap();
+    }
+    let (arrive, arrivals) = std::sync::mpsc::channel();
+    let hold = Arc::new(parking_lot::RwLock::new(()));
+    let held = hold.write();
+    let passage = Arc::clone(&hold);
+    let wait = move || {
+        _ = arrive.send(());
+        drop(passage.read());
+    };
+    fail::cfg_callback("checkpoint.times", wait).unwrap();
+    let store = Arc::clone(&bench);
+    let waiting = std::thread::scope(|threads| {
+        threads.spawn(|| store.close().unwrap());
+        let waiting =
+            (0..2).filter(|_| arrivals.recv_timeout(std::time::Duration::from_secs(30)).is_ok()).count();
+        drop(held);
+        waiting
+    });
+    fail::remove("checkpoint.times");
+    assert_eq!(waiting, 2);
+}
+
 #[test]
 fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_lost() {
     let has_handles = os::can_open_by_handle();
