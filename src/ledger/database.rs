@@ -16,6 +16,9 @@ use super::tables;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
+/// Checks the tables of a storage's ledger.
+type Check = fn(&ReadTransaction, Uuid) -> Result<()>;
+
 /// An open ledger file.
 ///
 /// INVARIANT: it is one file for as long as the process lives. What is recorded in a file that has lost its name is lost
@@ -28,6 +31,8 @@ pub struct Database {
     path: PathBuf,
     storage: Uuid,
     source: Box<dyn Fn() -> Result<File> + Send + Sync>,
+    /// The check of the first open. After an error of the disk, all tables are checked.
+    first_check: Check,
     /// Device and inode of the file that was opened first.
     file: OnceLock<(u64, u64)>,
     /// Absent after an error, until the next use.
@@ -81,10 +86,30 @@ impl Database {
         storage: Uuid,
         source: impl Fn() -> Result<File> + Send + Sync + 'static,
     ) -> Result<Arc<Database>> {
+        Database::open_with(path, storage, source, tables::check)
+    }
+
+    /// Like [`Database::open`], for a ledger that is new or has just passed [`super::look`] under the store's lock.
+    /// It does not decode the kept requests again, since clients wait for a start.
+    pub(crate) fn open_after_look(
+        path: &Path,
+        storage: Uuid,
+        source: impl Fn() -> Result<File> + Send + Sync + 'static,
+    ) -> Result<Arc<Database>> {
+        Database::open_with(path, storage, source, tables::check_identity)
+    }
+
+    fn open_with(
+        path: &Path,
+        storage: Uuid,
+        source: impl Fn() -> Result<File> + Send + Sync + 'static,
+        first_check: Check,
+    ) -> Result<Arc<Database>> {
         let database = Database {
             path: path.to_owned(),
             storage,
             source: Box::new(source),
+            first_check,
             file: OnceLock::new(),
             open: RwLock::new(None),
             #[cfg(test)]
@@ -226,7 +251,8 @@ impl Database {
             backend.faults = self.faults.clone();
         }
         let database = builder().create_with_backend(backend)?;
-        tables::check(&database.begin_read()?, self.storage)?;
+        let check = if self.file.get().is_none() { self.first_check } else { tables::check };
+        check(&database.begin_read()?, self.storage)?;
         self.file.get_or_init(|| identity);
         Ok(database)
     }

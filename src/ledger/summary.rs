@@ -17,6 +17,9 @@ use super::markers::Applied;
 use super::tables;
 use crate::error::{Error, Kind, Result};
 
+/// The copy is in memory already, so a larger cache would only cost a start more page faults.
+const COPY_CACHE_BYTES: usize = 256 << 10;
+
 /// What was removed, and whether the storage has ever been opened.
 #[derive(Debug, Default)]
 pub struct LedgerSummary {
@@ -45,7 +48,7 @@ pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
         let copied = copy.set_len(length).and_then(|()| copy.write(0, &bytes));
         copied.map_err(|e| corrupt(format!("it cannot be copied: {e}")))?;
         drop(bytes);
-        let database = builder().create_with_backend(copy)?;
+        let database = builder().set_cache_size(COPY_CACHE_BYTES).create_with_backend(copy)?;
         known(&database, storage)
     });
     seen.map_err(|e| if e.kind() == Kind::Corrupt { damaged(path, &e) } else { e })

@@ -126,7 +126,8 @@ pub(super) fn new_identity(tx: &ReadTransaction) -> Result<Option<Uuid>> {
     Uuid::parse_str(text).map(Some).map_err(|_| corrupt(format!("its member ID {text:?} is invalid")))
 }
 
-fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
+/// Fails unless the ledger belongs to this storage, and has a known format.
+pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     let identity = tx.open_table(IDENTITY)?;
     let text = |name: &str| -> Result<String> {
         let entry = identity.get(name)?.ok_or_else(|| corrupt(format!("it has no {name}")))?;

@@ -27,7 +27,7 @@ pub(super) fn without_ledger(path: &Path) -> Error {
     )
 }
 
-/// Opens the ledger of a store; a new store gets one.
+/// Opens the ledger of a store, which has passed `ledger::look`. A new store gets one.
 pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<Arc<Database>> {
     match root.open_file(layout::LEDGER, false)? {
         Some(found) => disable_copy_on_write(root, &found),
@@ -39,7 +39,7 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
         }
     }
     let (beside, shown) = (Dir::open_root(path)?, path.join(layout::LEDGER));
-    let opened = Database::open(&path.join(layout::LEDGER), storage_id, move || {
+    let opened = Database::open_after_look(&path.join(layout::LEDGER), storage_id, move || {
         let gone = || Error::new(Kind::Corrupt, format!("{} is gone", shown.display()));
         beside.open_file(layout::LEDGER, true)?.ok_or_else(gone)
     });
