@@ -4,13 +4,14 @@
 //!   about to come.
 //! - The room of a waiting put stays its own. A later put frees its own room instead, and waits for the earlier one
 //!   only if both cannot fit at once.
+//! - On the disk, evicted bytes count as coming (`disk_room.rs` acts on that).
 
 use std::time::Instant;
 
 use super::limit::{Level, Limit};
 use super::tally::{Obstacle, Tally};
 use crate::config::limits;
-use crate::store::index::waiting::Standing;
+use crate::store::index::waiting::{Place, Standing};
 
 /// One limit, as a put finds it.
 #[derive(Debug, Clone, Copy)]
@@ -72,6 +73,40 @@ pub(super) enum Sequel {
     /// The put sleeps until room may have come, and fails at its [`deadline`].
     Sleep,
     Refuse,
+}
+
+/// The disk, as an allocation finds it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DiskRoom {
+    /// The bytes that must be freed before the allocation.
+    pub(super) lacking: u64,
+    pub(super) evictable: u64,
+    /// The evicted bytes that the filesystem does not show as free yet.
+    pub(super) coming: u64,
+    /// Whether the allocation would leave less free than the store's floor.
+    pub(super) passes_floor: bool,
+}
+
+/// What an allocation does about the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiskStep {
+    Evict,
+    /// The allocation goes ahead once the coming bytes have made enough room.
+    Await,
+    Refuse,
+}
+
+impl DiskRoom {
+    /// An allocation evicts only if that alone can make its room, and fails only if the coming bytes cannot help either.
+    pub(super) fn next_step(self) -> DiskStep {
+        if self.lacking > self.evictable.saturating_add(self.coming) {
+            DiskStep::Refuse
+        } else if self.lacking <= self.evictable && self.passes_floor {
+            DiskStep::Evict
+        } else {
+            DiskStep::Await
+        }
+    }
 }
 
 /// How much must still be freed for a put that `adds` so much to a limit's use. The use must be down to `target`, and
@@ -150,6 +185,16 @@ pub(super) fn sequel(limit: Limit, end: End) -> Sequel {
 /// would free room.
 pub(super) fn awaits_another(limit: Limit, rooms: &[Room], is_deleting: bool) -> bool {
     is_deleting || rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0)
+}
+
+/// Whether a put that is about to be refused gives up its place instead. A later overwrite keeps its old value from
+/// eviction, so the put may need it to end first.
+pub(super) fn steps_back(
+    place: Place,
+    mut overwrites: impl Iterator<Item = Place>,
+    has_stepped_back: bool,
+) -> bool {
+    !has_stepped_back && overwrites.any(|other| other > place)
 }
 
 /// When a sleeping put fails. Its time begins anew whenever it or an earlier put comes closer to its room, which
@@ -272,6 +317,18 @@ mod tests {
                 assert_eq!(remedy(&[behind], 1), expected, "{behind:?}");
             }
         }
+    }
+
+    #[test]
+    fn an_allocation_evicts_only_what_can_help_and_counts_on_coming_bytes() {
+        let step = |lacking, evictable, coming, passes_floor| {
+            DiskRoom { lacking, evictable, coming, passes_floor }.next_step()
+        };
+        let by_lack = |passes_floor| [0, 2, 3, 5, 6].map(|lacking| step(lacking, 2, 3, passes_floor));
+        use DiskStep::{Await, Evict, Refuse};
+        assert_eq!(by_lack(true), [Evict, Evict, Await, Await, Refuse]);
+        assert_eq!(by_lack(false), [Await, Await, Await, Await, Refuse]);
+        assert_eq!(step(u64::MAX, 1, u64::MAX, true), Await);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::Capacity;
+use super::admission::{DiskRoom, DiskStep};
 use super::limit::Limit;
 use super::relief::RoomFor;
 use super::victims::Evictor;
@@ -97,37 +98,49 @@ impl Capacity<'_> {
     pub(in crate::store) fn free_for(&self, tenant: u32, bytes: u64) -> Result<()> {
         let deadline = Instant::now() + limits::ROOM_WAIT;
         loop {
-            let mut space = self.sample_disk(bytes)?;
-            // Earlier evictions may be enough.
-            if space.available_bytes < self.needed_to_allocate(&space, bytes)
-                && self.disk.pause_for_coming_bytes(deadline)?
-            {
-                space = self.sample_disk(bytes)?;
-            }
+            let space = self.sample_to_allocate(bytes, deadline)?;
             let least = self.needed_to_allocate(&space, bytes);
-            let lacking = self.lacking_bytes(&space, least);
-            let evictable = if lacking > 0 { self.evictable_bytes() } else { 0 };
-            if lacking > evictable.saturating_add(self.disk.coming_bytes()) {
-                break;
-            }
-            let mut may_gain = self.disk.coming_bytes() > 0;
-            if lacking <= evictable
-                && self.lacking_bytes(&space, bytes.saturating_add(free_floor(&space))) > 0
-            {
-                may_block("eviction")?;
-                let most = lacking.saturating_add(bytes);
-                may_gain |=
-                    self.evict_from_disk(bytes, most, RoomFor::Allocation, Evictor::writer(tenant, None)) > 0;
-            }
+            let room = self.disk_room(&space, bytes, least);
+            let evicted = match room.next_step() {
+                DiskStep::Refuse => break,
+                DiskStep::Await => 0,
+                DiskStep::Evict => {
+                    may_block("eviction")?;
+                    let most = room.lacking.saturating_add(bytes);
+                    self.evict_from_disk(bytes, most, RoomFor::Allocation, Evictor::writer(tenant, None))
+                }
+            };
             if self.await_free_bytes(least, deadline)? {
                 return Ok(());
             }
             // Other writers may have taken the room.
+            let may_gain = evicted > 0 || room.coming > 0;
             if !may_gain || Instant::now() >= deadline {
                 break;
             }
         }
         Err(self.no_disk_space("the store's filesystem has no room for the allocation"))
+    }
+
+    /// Samples the disk for an allocation. If room is lacking, it first waits for earlier evictions, which may be enough.
+    fn sample_to_allocate(&self, bytes: u64, deadline: Instant) -> Result<FsSpace> {
+        let space = self.sample_disk(bytes)?;
+        let is_lacking = space.available_bytes < self.needed_to_allocate(&space, bytes);
+        if is_lacking && self.disk.pause_for_coming_bytes(deadline)? {
+            return self.sample_disk(bytes);
+        }
+        Ok(space)
+    }
+
+    /// Gathers the facts for an allocation of `bytes` that needs `least` free bytes.
+    fn disk_room(&self, space: &FsSpace, bytes: u64, least: u64) -> DiskRoom {
+        let lacking = self.lacking_bytes(space, least);
+        DiskRoom {
+            lacking,
+            evictable: if lacking > 0 { self.evictable_bytes() } else { 0 },
+            coming: self.disk.coming_bytes(),
+            passes_floor: self.lacking_bytes(space, bytes.saturating_add(free_floor(space))) > 0,
+        }
     }
 
     /// The free space that an allocation of `bytes` needs.

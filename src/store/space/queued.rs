@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::admission::{Room, awaits_another, deadline};
+use super::admission::{Room, awaits_another, deadline, steps_back};
 use super::limit::Limit;
 use super::tally::Put;
 use crate::store::index::Index;
@@ -54,12 +54,11 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// Gives up the put's place, once, if a later overwrite waits under `limit`. That overwrite keeps its old value
-    /// from eviction, so this put may need it to end first. Returns whether the put has left the queue.
+    /// Leaves the queue if the put [`steps_back`] under `limit`. Returns whether it has.
     pub(super) fn steps_back(&mut self, limit: Limit) -> bool {
         let place = self.place();
         let mut index = self.index.lock();
-        if self.has_stepped_back || !index.waiting.overwrites(limit.tenant()).any(|other| other > place) {
+        if !steps_back(place, index.waiting.overwrites(limit.tenant()), self.has_stepped_back) {
             return false;
         }
         index.waiting.leave(place, false);
