@@ -9,7 +9,7 @@
 //! The kernel remembers each name that a program has missed or deleted, in about 400 bytes of that program's cgroup.
 //! The name of a put that has failed counts too, and takes about 1,300 bytes.
 //! When there are more such names than the store has keys, and more than about 8,000, the daemon has the kernel drop
-//! every name of the mount that no program is using, at most once a second.
+//! every name of the mount that no program is using, at most four times a second.
 //! The next use of each name then costs one request.
 //! Without passthrough, the values that were in the mount's page cache are read again.
 //!
@@ -39,7 +39,8 @@ const LEAST_ALLOWED: u64 = 8192;
 /// After this time the next drop may begin, even if the kernel has not ended the last one.
 const DROP_WAIT: Duration = Duration::from_secs(600);
 /// The least time between two drops, since one tenant's misses cost every tenant its cached names.
-const PAUSE: Duration = Duration::from_secs(1);
+/// A longer one would let a storm of misses leave more than the kernel frees within 20 ms.
+const PAUSE: Duration = Duration::from_millis(250);
 
 /// The missing names that the kernel may remember.
 #[derive(Default)]
