@@ -44,11 +44,12 @@ class History(NamedTuple):
 
 LIBRARY = History("keys of one cache of the library", 20_000, age_work.Library.use)
 # Reloads come first, since each one ends the history that a daemon has in memory.
+# Directories come next. They fill the bounded history of deleted entries, which the tenants alone would fill only in their last tenths.
 HISTORIES = [
     History("reloads", 10, None),
+    History("directories that are made, listed and deleted", 20_000, age_work.list_new_directories),
     History("tenants that are made, cleared and deleted", 2500, age_work.clear_new_tenants),
     History("removals of one tenant", 2500, age_work.clear_one_tenant),
-    History("directories that are made, listed and deleted", 20_000, age_work.list_new_directories),
     History("puts that evict, vLLM's layout", 20_000, age_work.put_spread),
     LIBRARY,
     History("puts that evict, SGLang's layout", 20_000, age_work.put_flat),

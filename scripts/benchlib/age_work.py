@@ -47,6 +47,8 @@ def miss(mountpoint: str, count: int) -> None:
 
 
 def list_new_directories(mountpoint: str, count: int) -> None:
+    """The daemon remembers the positions of deleted entries only in a directory that was listed."""
+    os.listdir(f"{mountpoint}/{TENANT}")
     for _ in range(count):
         path = f"{mountpoint}/{TENANT}/{new_name()}"
         os.mkdir(path)
