@@ -372,9 +372,9 @@ pub mod limits {
     pub const ROOM_TRIES: usize = 8;
     /// Victims in a row that could not be removed, after which one round of eviction gives up.
     pub const STUCK_VICTIMS: usize = 64;
-    /// For how long a finished value may wait for its name and be no victim, while there are others;
+    /// For how long a finished value may wait for its name and be no victim, while there are others.
     pub const YOUNG: Duration = Duration::from_secs(2);
-    /// but in a store of fewer keys none is.
+    /// In a store of fewer keys only temporary files are young. So many of those may be young in any store.
     pub const FEWEST_WITH_YOUNG: u64 = 4;
     /// For how long a closed temporary file is the last victim, if it is not renamed.
     pub(crate) const RENAME_AWAITED: Duration = Duration::from_secs(60);

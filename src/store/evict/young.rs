@@ -32,6 +32,16 @@ impl Youth {
             Youth::Temporary => limits::RENAME_AWAITED,
         }
     }
+
+    /// How many of `keys` may be young before one of this kind stops early. A large temporary file may have evicted
+    /// nearly all other keys, and still awaits its rename.
+    fn most_among(self, keys: u64) -> u64 {
+        match self {
+            Youth::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
+            Youth::Closed => keys / 2,
+            Youth::Temporary => (keys / 2).max(limits::FEWEST_WITH_YOUNG),
+        }
+    }
 }
 
 /// A key's position in the queues of young keys: its kind of youth, and a sequence number.
@@ -144,8 +154,7 @@ impl YoungKeys {
             now.saturating_duration_since(entry.since) > youth.lasts()
         };
         let too_many = |queue: &&BTreeMap<Position, Slot>| {
-            let most = if keys < limits::FEWEST_WITH_YOUNG { 0 } else { keys / 2 };
-            queue.len() as u64 > most
+            queue.keys().next().is_some_and(|(youth, _)| queue.len() as u64 > youth.most_among(keys))
         };
         let mut oldest =
             [Youth::Closed, Youth::Temporary].into_iter().filter_map(|youth| first_from(&self.all, youth));
@@ -222,6 +231,19 @@ mod tests {
         young.insert(2, 1, Youth::Closed, None, later);
         assert_eq!(young.next_expired(None, 1000, later), None);
         assert_eq!(young.next_expired(None, 1000, later + Duration::from_millis(1)), Some((1, 1)));
+    }
+
+    #[test]
+    fn a_few_temporary_files_stay_young_among_few_keys() {
+        let mut young = YoungKeys::default();
+        let now = Instant::now();
+        for slot in 1..=4 {
+            young.insert(slot, 1, Youth::Temporary, None, now);
+            assert_eq!(young.next_expired(None, slot.into(), now), None);
+        }
+        young.insert(5, 1, Youth::Temporary, None, now);
+        assert_eq!(young.next_expired(None, 9, now), Some((1, 1)));
+        assert_eq!(young.next_expired(None, 10, now), None);
     }
 
     #[test]
