@@ -205,6 +205,19 @@ fn a_store_on_a_full_btrfs_is_mounted_and_emptied() {
     });
 }
 
+/// btrfs shows neither recent writes nor recent evictions in its free space, and refuses writes meanwhile.
+#[test]
+fn plain_writes_on_a_full_btrfs_get_the_room_of_evicted_keys() {
+    if !has_program("mkfs.btrfs") {
+        return eprintln!("skipped: mkfs.btrfs is missing");
+    }
+    let script = "fallocate -l $(($(stat -f -c '%a * %S' $W/disk) - (80 << 20))) $W/disk/other
+        python3 -c \"for n in range(400):
+    with open(f'$D/k{n}', 'wb') as file: file.write(bytes([n % 256]) * (1 << 20))\"
+        [ $(ls $D | wc -l) -gt 40 ]; [ $(stat -c %s $D/k399) = 1048576 ]";
+    on_filesystem(&Builder::new().mount(), "256M", "mkfs.btrfs -qf", "--size 1GiB --passthrough off", script);
+}
+
 /// Nobody knows how long a value will be that is being written. One that can never fit leaves an eighth of the disk to the keys that are
 /// there, however often it is tried, and costs none where its writer allocates it.
 #[test]

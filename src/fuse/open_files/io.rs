@@ -189,7 +189,9 @@ impl Fs {
             write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
         };
         let written = match may_evict {
-            true => self.store.capacity().within_filesystem_quota(handle.open.home.number, write),
+            true => {
+                self.store.capacity().write_as_room_comes(handle.open.home.number, data.len() as u64, write)
+            }
             false => write(),
         };
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {

@@ -118,8 +118,7 @@ impl Fs {
         // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
         let needs_grant =
             || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
-        let capacity = self.store.capacity();
-        let needs_room = || capacity.has_filesystem_quota() || capacity.could_fill_disk(data.len() as u64);
+        let needs_room = || self.store.capacity().may_refuse_write(data.len() as u64);
         // An edit in place that outgrows the quota evicts its own value, which may sync.
         let may_sync =
             || self.always_syncs() && self.handle(request.fh).is_ok_and(|it| it.edited().is_some());

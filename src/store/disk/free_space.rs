@@ -48,6 +48,13 @@ impl Disk {
         }
     }
 
+    /// Notes that a value of `bytes` was written.
+    pub(in crate::store) fn note_written(&self, bytes: u64) {
+        if self.has_subvolumes {
+            self.late_space.note_written(bytes);
+        }
+    }
+
     /// The most evicted bytes that the free space may still lack.
     pub(in crate::store) fn coming_bytes(&self) -> u64 {
         self.late_space.coming_bytes(Instant::now())
@@ -128,13 +135,13 @@ impl Disk {
         self.space_with_margin(0)
     }
 
-    /// Measures the free space that the store may use. If that is less than the floor plus `margin`, and the
-    /// filesystem frees deleted blocks late (btrfs), may sync the filesystem to release those blocks and measure
-    /// again.
+    /// Measures the free space that the store may use. If that may be less than the floor plus `margin`, and the
+    /// filesystem shows deletions and writes late (btrfs), may sync the filesystem and measure again.
     pub(in crate::store) fn space_with_margin(&self, margin: u64) -> Result<FsSpace> {
         let sample = || self.usable_space().inspect(|space| self.headroom.note(space));
         let space = sample()?;
-        if space.available_bytes >= free_floor(&space).saturating_add(margin) || !self.has_subvolumes {
+        let surely_free_bytes = space.available_bytes.saturating_sub(self.late_space.hidden_bytes());
+        if surely_free_bytes >= free_floor(&space).saturating_add(margin) || !self.has_subvolumes {
             return Ok(space);
         }
         crate::at_once::may_block("a sync")?;
@@ -151,6 +158,11 @@ impl Disk {
     /// Returns whether the disk is so full that a passthrough write may have failed without the daemon noticing.
     pub(in crate::store) fn is_full(&self) -> bool {
         self.recent_space().is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES)
+    }
+
+    /// Returns whether the disk may be full although it shows room. btrfs shows recent writes only after a sync.
+    pub(in crate::store) fn may_hide_shortage(&self) -> bool {
+        self.has_subvolumes && !self.has_ample_room()
     }
 
     /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.

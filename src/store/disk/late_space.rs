@@ -2,8 +2,10 @@
 //!
 //! btrfs frees it only with its next transaction, up to half a minute later. Until then the disk seems as full as
 //! before, and eviction by free space would evict everything. XFS frees it in the background, within moments.
+//!
+//! btrfs also shows written bytes as free until it writes them back.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::config::limits;
@@ -23,8 +25,10 @@ struct Period {
 /// Tracks when the filesystem needs a sync to free the space of deleted files.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LateSpace {
-    /// A value was evicted since the last sync.
-    evicted: AtomicBool,
+    /// A value was evicted or written since the last sync.
+    needs_sync: AtomicBool,
+    /// The bytes of the values that were written since the last sync.
+    written_bytes: AtomicU64,
     synced_at: Mutex<Option<Instant>>,
     /// The last two periods with evictions, the newer first.
     periods: Mutex<[Option<Period>; 2]>,
@@ -33,7 +37,17 @@ pub(in crate::store) struct LateSpace {
 impl LateSpace {
     /// Makes the next [`LateSpace::reclaim`] sync.
     pub(super) fn request_sync(&self) {
-        self.evicted.store(true, Ordering::Relaxed);
+        self.needs_sync.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_written(&self, bytes: u64) {
+        self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.request_sync();
+    }
+
+    /// The most written bytes that the free space may still include.
+    pub(super) fn hidden_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     pub(super) fn note_evicted(&self, bytes: u64, now: Instant) {
@@ -51,7 +65,7 @@ impl LateSpace {
         periods.iter().flatten().filter(|it| now < it.begun + 2 * COMING_FOR).map(|it| it.bytes).sum()
     }
 
-    /// Calls `sync` to free the space of deleted files, if a value was evicted since the last sync or that sync is
+    /// Calls `sync` to free the space of deleted files, if a value was evicted or written since the last sync or that sync is
     /// at least `LATE_SPACE_PAUSE` old. If another thread is syncing, waits for it first.
     pub(super) fn reclaim(
         &self,
@@ -61,10 +75,12 @@ impl LateSpace {
         let mut synced_at = self.synced_at.lock();
         // Sync periodically even without evictions: unlinks and other programs delete files too.
         let is_due = synced_at.is_none_or(|at| clock() >= at + limits::LATE_SPACE_PAUSE);
-        if !self.evicted.swap(false, Ordering::Relaxed) && !is_due {
+        if !self.needs_sync.swap(false, Ordering::Relaxed) && !is_due {
             return Ok(());
         }
+        let written_bytes = self.hidden_bytes();
         sync()?;
+        self.written_bytes.fetch_sub(written_bytes, Ordering::Relaxed);
         *synced_at = Some(clock());
         Ok(())
     }
@@ -75,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_disk_is_synced_once_after_an_eviction_or_a_pause() {
+    fn the_disk_is_synced_once_after_an_eviction_a_write_or_a_pause() {
         let (space, begin) = (LateSpace::default(), Instant::now());
         let syncs = |now| {
             let mut has_synced = false;
@@ -92,6 +108,8 @@ mod tests {
         assert_eq!(twice(begin), [true, false]);
         assert_eq!(twice(begin + limits::LATE_SPACE_PAUSE / 2), [false, false]);
         assert_eq!(twice(begin + limits::LATE_SPACE_PAUSE), [true, false]);
+        space.note_written(5);
+        assert_eq!((space.hidden_bytes(), twice(begin), space.hidden_bytes()), (5, [true, false], 0));
     }
 
     #[test]

@@ -47,9 +47,28 @@ impl Capacity<'_> {
     }
 
     /// Returns whether a write of `bytes` could fill the disk.
-    pub(crate) fn could_fill_disk(&self, bytes: u64) -> bool {
+    fn could_fill_disk(&self, bytes: u64) -> bool {
         !self.disk.has_ample_room()
             && self.disk.usable_space().is_ok_and(|space| space.available_bytes < room_for_write(bytes))
+    }
+
+    /// Returns whether the filesystem may refuse a write of `bytes` until something is evicted.
+    pub(crate) fn may_refuse_write(&self, bytes: u64) -> bool {
+        self.has_filesystem_quota() || self.disk.may_hide_shortage() || self.could_fill_disk(bytes)
+    }
+
+    /// Runs a write of `bytes`. If the filesystem refuses it although it showed room, evicts and tries again.
+    pub(crate) fn write_as_room_comes(
+        &self,
+        tenant: u32,
+        bytes: u64,
+        write: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        let make_room = || {
+            self.make_room_to_write(tenant, bytes);
+            Ok(())
+        };
+        self.allocate_as_room_comes(|| self.within_filesystem_quota(tenant, &write), make_room)
     }
 
     /// Evicts before a write that could fill the disk, so that a writer who is faster than the keeper does
@@ -164,7 +183,7 @@ impl Capacity<'_> {
         Ok(true)
     }
 
-    /// Runs fallocate(2). If XFS or btrfs refuses it although they showed room, calls `make_room` and tries again.
+    /// Runs a call that allocates blocks. If XFS or btrfs refuses it although they showed room, calls `make_room` and tries again.
     pub(in crate::store) fn allocate_as_room_comes(
         &self,
         mut allocate: impl FnMut() -> Result<()>,
