@@ -20,7 +20,7 @@
 //! - The daemon finishes a value just after close(2) has returned. That can move the value's `st_ctime` once
 //!   more, and for an empty overwrite also the times of its directory. It undoes no time that was set.
 //! - With passthrough, access times are updated according to the mount options of the store's filesystem.
-//! - The times of directories are kept in memory, and saved at a clean stop.
+//! - The times of directories are kept in memory, and saved at a clean stop, except those of the mount's root.
 
 use std::sync::Arc;
 use std::time::Duration;
