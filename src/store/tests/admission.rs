@@ -16,6 +16,20 @@ fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
     put(bench, b"new", &kib(room_kib)).unwrap();
 }
 
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_value_that_is_being_published_counts_only_once() {
+    let bench = of_size(100);
+    bench.stop_keeper();
+    let store = Arc::clone(&bench);
+    let (tell, told) = std::sync::mpsc::channel();
+    fail::cfg_callback("publish.renamed", move || tell.send(store.index.lock().promised()).unwrap()).unwrap();
+    put(&bench, b"large", &kib(60)).unwrap();
+    fail::remove("publish.renamed");
+    let promised = told.try_recv().unwrap();
+    assert_eq!((promised.bytes, promised.keys), (60 * KIB, 1));
+}
+
 #[test]
 fn an_open_edit_is_in_the_way_under_either_quota() {
     for (store_kib, tenant_kib, refusal) in [(100, 1000, Kind::NoSpace), (1000, 100, Kind::TenantQuota)] {
