@@ -22,7 +22,7 @@ struct Period {
     bytes: u64,
 }
 
-/// Tracks when the filesystem needs a sync to free the space of deleted files.
+/// Tracks when the filesystem needs a sync to show its true free space.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LateSpace {
     /// A value was evicted or written since the last sync.
