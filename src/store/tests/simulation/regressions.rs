@@ -195,6 +195,26 @@ fn an_evicted_value_does_not_come_back_after_its_directory_has_lost_its_name() {
     }
 }
 
+/// The copy of the attached source evicted the target, and the rename then succeeded.
+#[test]
+fn a_rename_that_must_not_replace_its_target_does_not_evict_it() {
+    let a = |name: &str| Path::top("a").join(name);
+    let long = "p".repeat(30);
+    let rename = |from, to| Op::Rename { from, to, how: RenameHow::NoReplace };
+    let default = Path::top("default");
+    let limits = TenantLimits { quota_bytes: Some(53_248), ..TenantLimits::default() };
+    let steps: [Step; 7] = [
+        put(&a("e"), 0).into(),
+        Op::Retain(a("k1"), 2).into(),
+        rename(default.join("k3"), default.join("m").join(&long)).into(),
+        Op::SetLimits("a", limits).into(),
+        Step { op: rename(a("m/a"), a(&long)), fault: Some(Fault::Crash { call: 54 }) },
+        Op::SetTtl(a("a"), true).into(),
+        rename(a("k3"), a("e")).into(),
+    ];
+    passes("ext4", 2_299_044_327_386, steps);
+}
+
 #[test]
 fn a_removal_that_has_failed_at_any_call_ends_on_a_full_disk() {
     let remove = |call| Step {
