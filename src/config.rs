@@ -472,8 +472,9 @@ pub mod limits {
     pub const QUESTION_WAIT: Duration = Duration::from_secs(1);
     /// and how many may wait at once.
     pub const QUESTIONS_AT_ONCE: usize = 4;
-    /// What the ledger caches of its file.
-    pub const LEDGER_CACHE_BYTES: usize = 8 << 20;
+    /// The size of redb's cache for the ledger. The kernel caches the file too, so a larger one would only fill up with
+    /// old requests, and cost each start more page faults.
+    pub const LEDGER_CACHE_BYTES: usize = 512 << 10;
 }
 
 fn choice<T: Copy>(what: &str, text: &str, names: &[(&'static str, T)]) -> Result<T> {

@@ -17,8 +17,8 @@ use super::markers::Applied;
 use super::tables;
 use crate::error::{Error, Kind, Result};
 
-/// The copy is in memory already, so a larger cache would only cost a start more page faults.
-const COPY_CACHE_BYTES: usize = 256 << 10;
+/// The file is copied in pieces, because a second buffer of its size would double the page faults.
+const PIECE_BYTES: usize = 64 << 10;
 
 /// What was removed, and whether the storage has ever been opened.
 #[derive(Debug, Default)]
@@ -37,21 +37,30 @@ pub struct LedgerSummary {
 /// [`Kind::Corrupt`] where the file is not, or not wholly, the ledger of this storage.
 pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
     let seen = caught(|| {
-        let length = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len();
-        if length < HEADER_BYTES as u64 {
-            return Err(corrupt("it is empty"));
-        }
-        let mut bytes = vec![0; length as usize];
-        file.read_exact_at(&mut bytes, 0).map_err(|e| Error::os("cannot read the ledger", e))?;
-        follow_newest(&mut bytes);
-        let copy = InMemoryBackend::new();
-        let copied = copy.set_len(length).and_then(|()| copy.write(0, &bytes));
-        copied.map_err(|e| corrupt(format!("it cannot be copied: {e}")))?;
-        drop(bytes);
-        let database = builder().set_cache_size(COPY_CACHE_BYTES).create_with_backend(copy)?;
+        let database = builder().create_with_backend(copy_of(file)?)?;
         known(&database, storage)
     });
     seen.map_err(|e| if e.kind() == Kind::Corrupt { damaged(path, &e) } else { e })
+}
+
+fn copy_of(file: &File) -> Result<InMemoryBackend> {
+    let length = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len();
+    if length < HEADER_BYTES as u64 {
+        return Err(corrupt("it is empty"));
+    }
+    let not_copied = |e| corrupt(format!("it cannot be copied: {e}"));
+    let copy = InMemoryBackend::new();
+    copy.set_len(length).map_err(not_copied)?;
+    let mut buffer = vec![0; PIECE_BYTES];
+    for offset in (0..length).step_by(PIECE_BYTES) {
+        let piece = &mut buffer[..PIECE_BYTES.min((length - offset) as usize)];
+        file.read_exact_at(piece, offset).map_err(|e| Error::os("cannot read the ledger", e))?;
+        if offset == 0 {
+            follow_newest(piece);
+        }
+        copy.write(offset, piece).map_err(not_copied)?;
+    }
+    Ok(copy)
 }
 
 fn known(database: &redb::Database, storage: Uuid) -> Result<LedgerSummary> {
