@@ -1,13 +1,15 @@
 //! `--reload` and `--require-drive`, which the systemd unit uses.
 
-use std::fs;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, DirEntry};
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use super::supervise::kill;
+use super::supervise::{PATIENCE, kill};
 use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run, wait_until};
 use crate::machine::can_hand_over;
 
@@ -55,6 +57,30 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
 
     let (_, said) = reload(&Builder::new().unsupervised().mount(), &[]).failed();
     assert!(said.contains("no supervised daemon"), "{said}");
+}
+
+/// Each new thread can leave a stack and a heap of its own in the supervisor's memory.
+#[test]
+fn only_a_reload_with_another_limit_starts_a_new_watchdog() {
+    if !can_hand_over() {
+        return;
+    }
+    let m = Builder::new().arg("--supervise").arg("--watchdog=60s").mount();
+    let watchdogs = || -> BTreeSet<OsString> {
+        let threads = fs::read_dir(format!("/proc/{}/task", m.main_pid().as_raw_nonzero())).unwrap();
+        let is_watchdog =
+            |thread: &DirEntry| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"watchdog\n");
+        threads.flatten().filter(is_watchdog).map(|thread| thread.file_name()).collect()
+    };
+    assert!(wait_until(PATIENCE, || watchdogs().len() == 1));
+    let first = watchdogs();
+    for _ in 0..2 {
+        reload(&m, &["--watchdog=60s"]).ok();
+    }
+    assert_eq!(watchdogs(), first);
+
+    reload(&m, &["--watchdog=50s"]).ok();
+    assert!(wait_until(PATIENCE, || watchdogs().len() == 1 && watchdogs() != first));
 }
 
 /// Inode numbers tell 128 daemons apart by their highest bits, so the default is a few more. `FENCEFS_TEST_RELOADS` sets another count.

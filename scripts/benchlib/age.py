@@ -46,7 +46,7 @@ LIBRARY = History("keys of one cache of the library", 20_000, age_work.Library.u
 # Reloads come first, since each one ends the history that a daemon has in memory.
 # Directories come next. They fill the bounded history of deleted entries, which the tenants alone would fill only in their last tenths.
 HISTORIES = [
-    History("reloads", 10, None),
+    History("reloads", 30, None),
     History("directories that are made, listed and deleted", 20_000, age_work.list_new_directories),
     History("tenants that are made, cleared and deleted", 2500, age_work.clear_new_tenants),
     History("removals of one tenant", 2500, age_work.clear_one_tenant),

@@ -383,6 +383,7 @@ impl Supervisor<'_> {
             Action::DismissInterim => self.dismiss_interim(),
             Action::Announce => self.announce()?,
             Action::Confirm => self.confirm()?,
+            Action::Watch(limit) if limit == self.watchdog.limit() => {}
             Action::Watch(limit) => match start_watchdog(&self.setup, limit, self.tell.clone()) {
                 Ok(watchdog) => self.watchdog = watchdog,
                 Err(e) => log::error!("the watchdog keeps its old limit: {e}"),

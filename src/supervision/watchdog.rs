@@ -79,6 +79,10 @@ impl Watchdog {
         Ok(watchdog)
     }
 
+    pub(super) fn limit(&self) -> Option<Duration> {
+        self.limit
+    }
+
     pub(super) fn expect(&self, expected: Expect) {
         let mut times = self.times.lock();
         (times.expected, times.since) = (expected, Instant::now());
