@@ -63,9 +63,14 @@ def first_table(section: str) -> list[list[str]]:
 
 
 def first_table_blocks(results: str) -> dict[str, str]:
-    """The manual gets the table of whole requests, and that of a large host's targets."""
-    sections = {part: section_of(results, part).strip() for part in ("requests", "large-host")}
-    return {part: section.partition("\n\n")[0] for part, section in sections.items() if section}
+    """The manual gets the table of whole requests, and the first table of a large host without its targets."""
+    blocks = {}
+    if requests := section_of(results, "requests").strip():
+        blocks["requests"] = requests.partition("\n\n")[0]
+    if large_host := first_table(section_of(results, "large-host")):
+        head, *rows = (cells[:3] for cells in large_host)
+        blocks["large-host"] = markdown_table(head, rows)
+    return blocks
 
 
 def headline_block(results: str) -> dict[str, str]:

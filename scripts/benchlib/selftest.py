@@ -148,8 +148,11 @@ def test_neighbours() -> None:
 def test_large_host_page() -> None:
     def result(cell: large_host_page.Cell, own: float, plain: float) -> str:
         tables = large_host_page.tables({cell: (own,), cell._replace(column=engine_rows.PLAIN): (plain,)})
-        block = manual.first_table_blocks(page({"large-host": f"{tables}\n"}, ""))["large-host"]
-        return block.split("|")[-2].strip()
+        results = page({"large-host": f"{tables}\n"}, "")
+        shown = manual.first_table(manual.first_table_blocks(results)["large-host"] + "\n")
+        full = manual.first_table(manual.section_of(results, "large-host"))
+        expect(shown == [["Case", "fencefs", "ext4"], full[-1][:3]], "the manual shows the measurements without the targets")
+        return full[-1][-1]
 
     victims = next(iter(large_host_page.DEPTH_TARGETS))
     expect([result(victims, own, 60) for own in (23, 24)] == ["NOT MET", "met"], "a depth is a lower limit")
