@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};
+use crate::harness::{BINARY, Builder, Mount, can_mount, each_with, wait_until};
 use crate::machine::can_hand_over;
 
 const LOOPS: usize = 8;
@@ -66,6 +66,20 @@ fn loops_that_stand_by_are_handed_over_and_end_with_the_mount() {
             m.wait_for_exit();
         },
     );
+}
+
+/// fuser gives each loop a buffer of 16 MiB, of which small requests use one page. The trial of passthrough frees one before.
+#[test]
+fn an_idle_daemon_takes_less_memory_than_one_request_buffer() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().arg("--event-loops=2").mount();
+    fs::write(m.key("k"), "value").unwrap();
+    let status = fs::read_to_string(format!("/proc/{}/status", m.pid().as_raw_nonzero())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let kib: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
+    assert!(kib < 16 << 10, "{kib} KiB");
 }
 
 /// Each RELEASE holds its loop for good, so the test ends only if the next loop is called each time.

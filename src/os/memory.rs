@@ -40,15 +40,23 @@ pub(crate) fn release_free_pages() {
 #[cfg(not(target_env = "gnu"))]
 pub(crate) fn release_free_pages() {}
 
-/// Has glibc merge small blocks as they are freed. By default it collects them in fastbins without limit and merges them all
-/// within one later call, which takes a second after 10 million keys were removed (`M_MXFAST` in mallopt(3)).
-/// Call it before other threads start.
-pub(crate) fn disable_fastbins() {
+/// Sets the parameters of glibc's allocator (mallopt(3)). Call it before other threads start.
+pub(crate) fn tune_allocator() {
     #[cfg(target_env = "gnu")]
-    #[expect(unsafe_code, reason = "only the C library has this call")]
-    // SAFETY: the call takes two numbers, and touches no memory that is in use.
-    unsafe {
-        libc::mallopt(libc::M_MXFAST, 0);
+    for (parameter, value) in [
+        // Fastbins collect small blocks without limit. Merging them took a second after 10 million keys were removed.
+        (libc::M_MXFAST, 0),
+        // fuser gives each event loop a zeroed buffer of just over 16 MiB, of which requests use little. A mapping takes
+        // memory only where it is used, but glibc would switch to the heap once it had freed one such buffer.
+        (libc::M_MMAP_THRESHOLD, 16 << 20),
+        // glibc itself would choose twice the threshold above.
+        (libc::M_TRIM_THRESHOLD, 32 << 20),
+    ] {
+        #[expect(unsafe_code, reason = "only the C library has this call")]
+        // SAFETY: the call takes two numbers, and touches no memory that is in use.
+        unsafe {
+            libc::mallopt(parameter, value);
+        }
     }
 }
 

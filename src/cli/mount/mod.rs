@@ -58,7 +58,7 @@ use underlay::Underlay;
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop> {
     let inherited = Inherited::note();
     kernel::require_supported()?;
-    memory::disable_fastbins();
+    memory::tune_allocator();
     args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
     if args.remount {
         return Ok(remount::run(&args.mountpoint, &args.kernel_options)?);
