@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use super::tenant_entry::Usage;
 use super::{Index, NodeId, NodeState};
+use crate::config::TenantEviction;
 
 /// The unit of grants. A growing file is granted one extra block, for its record's attributes.
 pub(in crate::store) const BLOCK_BYTES: u64 = 4096;
@@ -58,12 +59,20 @@ impl Index {
     /// value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old value's size.
     /// If several staged values will replace the same value, the old size is subtracted only once.
     pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
+        self.promised_under(number, self.tenants[number as usize].evict)
+    }
+
+    /// What [`Index::promised_to`] would return if the tenant had this mode of eviction.
+    pub(in crate::store) fn promised_under(&self, number: u32, evict: TenantEviction) -> u64 {
         let by_key = self.grants_by_key(number);
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
         // record that a pending directory rename has yet to give a longer key.
-        let lengthened = if tenant.never_evicts() { tenant.home.relocation.lengthened_left() } else { 0 };
+        let lengthened = match evict {
+            TenantEviction::Never => tenant.home.relocation.lengthened_left(),
+            TenantEviction::Auto => 0,
+        };
         let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)
     }

@@ -184,9 +184,14 @@ impl Level {
     /// Returns whether a writer that `adds` so much, and is `lacking` so much, would have room if the limit's retained
     /// keys were gone.
     pub(super) fn lacks_only_retained(&self, index: &Index, lacking: u64, adds: Usage) -> bool {
+        self.lacking_beyond_retained(index, lacking, adds) == 0
+    }
+
+    /// How much such a writer must free before only retained keys are in its way.
+    pub(super) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
         let excess = self.limit.used(index).saturating_add(self.limit.of(adds)).saturating_sub(self.size);
-        lacking.max(excess) <= index.retained_of(self.limit)
+        lacking.max(excess).saturating_sub(index.retained_of(self.limit))
     }
 }
 

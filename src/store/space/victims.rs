@@ -199,7 +199,8 @@ impl<'a> Victims<'a> {
         if self.is_leaving(index, limit.tenant(), used_by_all.saturating_sub(self.level.target)) {
             return Choice::Wait;
         }
-        let search = self.capacity.next_victim(index, self.level, self.by, &mut self.payers, &self.stuck);
+        let except = exclusions(self.level, None, &self.stuck);
+        let search = self.capacity.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
             (Search::Nothing, Evictor::Writer { tenant, replaces, .. }) => {
                 self.look_in_reserve(index, Put { tenant, replaces })
@@ -314,16 +315,27 @@ impl<'a> Capacity<'a> {
         is_free.then(|| Victim::claim(*self, &mut index, id, false, place))
     }
 
-    /// Returns whether a put that `adds` so much must fail for `--max-keys`, since no key can be evicted for it.
+    /// Returns whether a put that `adds` so much must fail for `--max-keys`, since too few keys can be evicted for it.
     pub(super) fn is_out_of_keys(&self, level: Level, put: Put, adds: Usage) -> bool {
         let mut index = self.index.lock();
         let mut payers = self.over_their_share(&index, level);
         let by = Evictor::writer(put.tenant, put.replaces);
-        level.lacking(&index) > 0
-            && self.next_victim(&mut index, level, by, &mut payers, &[]) == Search::Nothing
-            && index.victim_of(Some(put.tenant), put.replaces, &[]) == Search::Nothing
-            && !level.lacks_only_retained(&index, level.lacking(&index), adds)
-            && !self.is_room_coming(&index, level.limit)
+        let lacking = level.lacking(&index);
+        let needed = lacking.min(level.lacking_beyond_retained(&index, lacking, adds));
+        let mut chosen = Vec::new();
+        while (chosen.len() as u64) < needed {
+            let except = Exclusions { chosen: &chosen, ..exclusions(level, put.replaces, &[]) };
+            let search = match self.next_victim(&mut index, level, by, &mut payers, except) {
+                Search::Nothing => index.victim(Some(put.tenant), except),
+                search => search,
+            };
+            match search {
+                Search::Found(id) => chosen.push(id),
+                Search::Again => return false,
+                Search::Nothing => return !self.is_room_coming(&index, level.limit),
+            }
+        }
+        false
     }
 
     /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
@@ -335,7 +347,7 @@ impl<'a> Capacity<'a> {
         level: Level,
         by: Evictor,
         payers: &mut Vec<u32>,
-        stuck: &[NodeId],
+        except: Exclusions<'_>,
     ) -> Search {
         // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
         // newest value, and for a tenant's own quota also that tenant's reserve and its last key.
@@ -346,7 +358,7 @@ impl<'a> Capacity<'a> {
             Evictor::Writer { replaces, .. } => replaces,
             _ => index.newest.filter(|_| is_ahead),
         };
-        let except = exclusions(level, protect, stuck);
+        let except = Exclusions { protect, ..except };
         if let Limit::OwnerQuota(tenant) = level.limit {
             return match index.victim(Some(tenant), Exclusions { keeps_reserve: true, ..except }) {
                 Search::Found(id) if index.is_reserved(id.slot()) => Search::Nothing,

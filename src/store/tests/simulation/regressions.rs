@@ -1,7 +1,7 @@
 //! Shortened histories with which the simulation has found bugs.
 
 use super::disk::{Disk, Injector, bytes_below, is_count_right};
-use super::limits::Binding;
+use super::limits::{Binding, MOST_KEYS};
 use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
 use super::world::{Setup, World};
 use crate::config::TenantEviction;
@@ -213,6 +213,70 @@ fn a_rename_that_must_not_replace_its_target_does_not_evict_it() {
         rename(a("k3"), a("e")).into(),
     ];
     passes("ext4", 2_299_044_327_386, steps);
+}
+
+/// The new mode was accepted, and the records then grew past the quota as they got their longer keys.
+#[test]
+fn a_switch_to_never_evict_counts_the_keys_that_a_directory_rename_will_lengthen() {
+    let a = |name: &str| Path::top("a").join(name);
+    let long = a(&"u".repeat(150));
+    let limits =
+        TenantLimits { quota_bytes: Some(40_960), evict: TenantEviction::Never, ..TenantLimits::default() };
+    let steps = [
+        Op::Retain(a("d/22"), 2),
+        Op::Retain(a("d/75"), 5),
+        put(&a("d").join(&"o".repeat(30)), 20_000),
+        put(&a("b"), 1),
+        Op::Rename { from: a("d"), to: long.clone(), how: RenameHow::Replace },
+        Op::SetLimits("a", limits),
+        Op::Rename { from: long.join("17"), to: long.join("232"), how: RenameHow::Exchange },
+    ];
+    passes("ext4", 2_799_052_231_778, steps);
+}
+
+/// The evicted values came back at the next start, beyond the quota of a tenant that could no longer evict them.
+#[test]
+fn a_switch_to_never_evict_deletes_the_evicted_values_that_an_error_left_in_buckets() {
+    let a = |name: &str| Path::top("a").join(name);
+    let rename = |from, to, how| Op::Rename { from, to, how };
+    let edit = |path, offset, length| Op::Edit { path, offset, data: Data { tag: 2, length } };
+    let limits = |bytes, evict| {
+        Op::SetLimits("a", TenantLimits { quota_bytes: Some(bytes), evict, ..TenantLimits::default() })
+    };
+    let (first, second) = (a(&"q".repeat(26)), a(&"p".repeat(30)));
+    let steps = [
+        put(&a("m/e"), 50_000),
+        rename(a("m"), first.clone(), RenameHow::NoReplace),
+        rename(first, second.clone(), RenameHow::Replace),
+        edit(second.join("e"), 6726, 50_000),
+        limits(94_208, TenantEviction::Auto),
+        Op::BreakDisk { call: "unlink", errno: libc::ENOSPC },
+        rename(second, a("a"), RenameHow::Replace),
+        put(&a(&"o".repeat(30)), 20_000),
+        Op::RepairDisk,
+        edit(a("a"), 4107, 9000),
+        limits(53_248, TenantEviction::Never),
+        Op::Restart { is_clean: true, runs_fsck: true },
+    ];
+    passes("ext4", 2_799_053_419_982, steps);
+}
+
+/// The store is one key above `--max-keys` once the retention has ended, and only one key can be evicted.
+#[test]
+fn a_put_that_needs_two_keys_and_finds_one_evicts_none() {
+    let a = |n| Path::top("a").join(&format!("k{n}"));
+    let default = Path::top("default");
+    let reserve = TenantLimits { reserve_bytes: Some(524_288), ..TenantLimits::default() };
+    let mut steps = vec![Op::SetLimits("a", reserve)];
+    steps.extend((1..MOST_KEYS).map(|n| put(&a(n), 9000)));
+    steps.extend([
+        Op::Put { path: default.join("pinned"), data: Data { tag: 1, length: 9000 }, pinned: true },
+        Op::Retain(a(1), 1),
+        put(&default.join("k"), 9000),
+        Op::Wait,
+        put(&Path::top("b").join("k"), 9000),
+    ]);
+    passes_with("ext4", Setup::pressing(WITH_FIFO, Binding::MaxKeys), steps);
 }
 
 #[test]

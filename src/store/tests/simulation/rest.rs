@@ -39,6 +39,8 @@ impl World<'_> {
         );
         let served = self.model.tree.keys().filter(|path| !self.model.is_dir(path)).count();
         require!(keys == served as u64, "the number of keys is wrong at rest: {keys}, not {served}");
+        // The bytes being written are a sample, which the status also takes anew.
+        store.sample_writes();
         let index = store.index.lock();
         let left = [
             ("reserved bytes", index.reserved_bytes),
