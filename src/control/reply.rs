@@ -30,8 +30,8 @@
 //!   acknowledged, as `[{scope, tenant, generation, mode}]`. If the ID is that of the mounted store, the list
 //!   also has acknowledged removals that still block writes.
 //!
-//! Each successful reply of a [stand-in](../operators.md#the-stand-in) has `stand_in`, which says why that serves.
-//! It also has `warning` if the return of the old drive can undo the command.
+//! While a [stand-in](../operators.md#the-stand-in) serves, each successful reply has `stand_in`, which gives the reason.
+//! The reply also has `warning` if the return of the old drive can undo the command.
 //!
 //! A reply to `quota` for the whole store also has `quota_percent` and `disk_bytes`. A reply to `quota` for a
 //! tenant also has `declared` if the tenant's limits differ from those in the tenants file. `declared` is an

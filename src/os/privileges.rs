@@ -7,7 +7,8 @@
 //!
 //! - When fencefs prints a name, it escapes control characters, invisible characters and bidirectional
 //!   formatting characters as `\uXXXX`.
-//! - fencefs refuses to use a store if another user owns a part of it, or if other users can write to it.
+//! - fencefs refuses a store if another user owns its directory or one of the files at its top, or can write to such
+//!   a file. It takes the write permission for the directory away from other users.
 //! - The daemon follows no symbolic link inside the store.
 //! - The daemon writes no core dump.
 //!

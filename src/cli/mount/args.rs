@@ -103,8 +103,8 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long)]
     pub(super) serve_without_drive: bool,
     /// How long calls wait while the store is being opened, such as 1s. After that the mount is ready, lookups
-    /// miss and puts fail, until the store is open. Removals, unlinks, listings and tenants that never evict
-    /// still wait. This needs --supervise [default: no limit]
+    /// miss and puts of more than 16 KiB fail, until the store is open. Removals, unlinks, listings and tenants
+    /// that never evict still wait. This needs --supervise [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait)]
     pub(super) max_wait: Option<Duration>,
     /// Kill and restart the daemon if it has neither answered nor made progress for this long, such as 20s.
