@@ -1,11 +1,28 @@
 //! Brings the store to rest, and checks that its counters then equal the disk. No fault excuses a difference.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use super::Verdict;
 use super::checks::require;
 use super::disk::{bytes_below, is_count_right};
 use super::skips::is_excused;
 use super::steps::Op;
 use super::world::{WRITERS, World};
+use crate::store::Store;
+
+/// The write watch keeps a closed file open until its round ends, so the bytes get some time to reach zero.
+fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        store.sample_writes();
+        let bytes = store.writes.staged_bytes();
+        if bytes == 0 || Instant::now() > deadline {
+            return bytes;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
 
 impl World<'_> {
     /// Ends all faults, closes all files and finishes the background work, with every step checked as usual.
@@ -39,8 +56,7 @@ impl World<'_> {
         );
         let served = self.model.tree.keys().filter(|path| !self.model.is_dir(path)).count();
         require!(keys == served as u64, "the number of keys is wrong at rest: {keys}, not {served}");
-        // The bytes being written are a sample, which the status also takes anew.
-        store.sample_writes();
+        let written_bytes = written_bytes_at_rest(store);
         let index = store.index.lock();
         let left = [
             ("reserved bytes", index.reserved_bytes),
@@ -49,7 +65,7 @@ impl World<'_> {
             ("granted bytes", index.granted().bytes),
             ("removed bytes", index.hidden.bytes),
             ("bytes of deleted files", index.unlinked_bytes),
-            ("bytes being written", store.writes.staged_bytes()),
+            ("bytes being written", written_bytes),
         ];
         for (what, count) in left {
             require!(count == 0, "something stays counted at rest: {count} {what}");
