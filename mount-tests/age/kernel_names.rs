@@ -82,6 +82,18 @@ fn the_names_of_failed_puts_leave_the_kernel() {
 }
 
 #[test]
+fn the_names_that_evicted_keys_had_in_by_key_leave_the_kernel() {
+    assert_names_count_as_misses(|m| {
+        for n in 0..11_000 {
+            fs::write(m.key(format!(".fencefs/by-key/{n}")), "v").unwrap();
+            if n % 1000 == 0 {
+                assert_eq!(m.control("evict to=0").0, Ok(()));
+            }
+        }
+    });
+}
+
+#[test]
 fn old_misses_leave_the_kernel_and_new_ones_are_cached() {
     once(|m| {
         if !can_drop_misses(m) {

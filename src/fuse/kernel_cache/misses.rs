@@ -7,7 +7,7 @@
 //! # Cached misses (docs/reference/capacity.md)
 //!
 //! The kernel remembers each name that a program has missed or deleted, in about 400 bytes of that program's cgroup.
-//! The name of a put that has failed counts too, and takes about 1,300 bytes.
+//! The name of a put that has failed counts too, and so does each name that was used in `by-key`. These take about 1,300 bytes.
 //! When there are more such names than the store has keys, and more than about 8,000, the daemon has the kernel drop
 //! every name of the mount that no program is using, at most four times a second.
 //! The next use of each name then costs one request.
@@ -16,13 +16,14 @@
 //! This needs root, and the mount must be visible at the daemon's mountpoint.
 //! Otherwise only a shortage of memory frees the names.
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use fuser::INodeNo;
 use hashbrown::DefaultHashBuilder;
 use parking_lot::Mutex;
 
@@ -58,7 +59,7 @@ pub(super) struct Misses {
 tables!(Misses { sample });
 
 impl Misses {
-    fn sampled(&self, dir: NodeId, name: &[u8]) -> Option<u64> {
+    fn sampled(&self, dir: impl Hash, name: &[u8]) -> Option<u64> {
         Some(self.hasher.hash_one((dir, name))).filter(|hash| hash % SAMPLED == 0)
     }
 }
@@ -71,6 +72,15 @@ impl KernelCache {
 
     /// The kernel is about to remember that a name is missing.
     pub(in crate::fuse) fn note_missing(&self, dir: NodeId, name: &[u8]) {
+        self.count_name(dir, name);
+    }
+
+    /// The kernel is about to remember a name in a directory `by-key`. Nothing invalidates that name when its key goes.
+    pub(in crate::fuse) fn note_name_by_key(&self, by_key: INodeNo, name: &[u8]) {
+        self.count_name(by_key.0, name);
+    }
+
+    fn count_name(&self, dir: impl Hash, name: &[u8]) {
         let Some(hash) = self.misses.sampled(dir, name) else { return };
         let mut sample = self.misses.sample.lock();
         sample.insert(hash, ());

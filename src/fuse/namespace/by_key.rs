@@ -1,6 +1,6 @@
 //! `by-key`: a tenant's keys under percent-encoded names, including its pathless keys.
 //!
-//! An entry here is a second name of an ordinary node, so the kernel remembers none: whoever takes a key away need not
+//! An entry here is a second name of an ordinary node, so the kernel trusts none: whoever takes a key away need not
 //! tell it of two. What is made or unlinked here under a key that also has a path is told at that path. That is
 //! never waited for: the request holds this directory's lock in the kernel, and a rename between the two directories
 //! may hold the other one.

@@ -32,10 +32,13 @@ impl Fs {
                 reply.answer(Ok(TimedAttr::uncached(attr)));
             }
             Inode::Node(dir) => self.lookup_in(who, EntryName { dir, name }, CACHE_TTL, reply),
-            Inode::Virtual(v) if v.is_by_key() => match self.entry_by_key(who, v, &name, SEARCH) {
-                Ok(at) => self.lookup_in(who, at, NO_CACHE, reply),
-                Err(e) => reply.answer(Err(e)),
-            },
+            Inode::Virtual(v) if v.is_by_key() => {
+                self.cache.note_name_by_key(parent, &name);
+                match self.entry_by_key(who, v, &name, SEARCH) {
+                    Ok(at) => self.lookup_in(who, at, NO_CACHE, reply),
+                    Err(e) => reply.answer(Err(e)),
+                }
+            }
             Inode::Virtual(v) => {
                 if let Some(socket) = self.socket_named(&name, false) {
                     return reply.answer(Ok(TimedAttr::uncached(socket)));

@@ -175,6 +175,9 @@ impl Fs {
             let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {
                 return false;
             };
+            if by_key {
+                self.cache.note_name_by_key(ino, &shown);
+            }
             let is_full = reply.add(cookie, &shown, &attr, if by_key { NO_CACHE } else { ttl });
             if is_full {
                 // The kernel did not get it, and has no reference to give back.
