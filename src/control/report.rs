@@ -291,24 +291,39 @@ fn utc(ms: u64) -> String {
 /// # Errors
 /// What asking the ledger says.
 pub fn named(removals: &Removals, requests: &[Request]) -> Result<Vec<Map<String, Value>>> {
-    let mut objects: Vec<_> = requests.iter().map(request).collect();
-    if let Some(fleet) = &removals.fleet
-        && requests.iter().any(|r| r.state != RequestState::Complete)
-    {
-        let storages: BTreeMap<String, RosterEntry> =
-            fleet.roster()?.into_iter().map(|s| (s.status.storage.to_string(), s)).collect();
-        let waits = objects.iter_mut().filter_map(|object| object.get_mut("waits_for")?.as_array_mut());
-        for awaited in waits.flatten().filter_map(Value::as_object_mut) {
-            let known = awaited.get("storage").and_then(Value::as_str).and_then(|id| storages.get(id));
-            if let Some(RosterEntry { status: known, replaced_by }) = known {
-                awaited.insert("host".into(), json!(known.host));
-                awaited.insert("state".into(), json!(known.presence.as_str()));
-                awaited.insert("last_contact_ms".into(), json!(known.last_contact_ms));
-                awaited.extend(replacement(*replaced_by));
-            }
+    Ok(each_named(removals, requests)?.collect())
+}
+
+/// Like [`named`], but makes one object at a time, since an object takes ten times the memory of its text.
+pub(crate) fn each_named<'a>(
+    removals: &Removals,
+    requests: &'a [Request],
+) -> Result<impl Iterator<Item = Map<String, Value>> + use<'a>> {
+    let is_any_open = requests.iter().any(|r| r.state != RequestState::Complete);
+    let roster = match &removals.fleet {
+        Some(fleet) if is_any_open => fleet.roster()?,
+        _ => Vec::new(),
+    };
+    let storages: BTreeMap<_, _> = roster.into_iter().map(|s| (s.status.storage.to_string(), s)).collect();
+    Ok(requests.iter().map(move |one| name_awaited(request(one), &storages)))
+}
+
+/// Adds the host and its state to each storage that a request waits for.
+fn name_awaited(
+    mut object: Map<String, Value>,
+    storages: &BTreeMap<String, RosterEntry>,
+) -> Map<String, Value> {
+    let waits = object.get_mut("waits_for").and_then(Value::as_array_mut);
+    for awaited in waits.into_iter().flatten().filter_map(Value::as_object_mut) {
+        let known = awaited.get("storage").and_then(Value::as_str).and_then(|id| storages.get(id));
+        if let Some(RosterEntry { status: known, replaced_by }) = known {
+            awaited.insert("host".into(), json!(known.host));
+            awaited.insert("state".into(), json!(known.presence.as_str()));
+            awaited.insert("last_contact_ms".into(), json!(known.last_contact_ms));
+            awaited.extend(replacement(*replaced_by));
         }
     }
-    Ok(objects)
+    object
 }
 
 /// The lines of `.fencefs/fleet`.

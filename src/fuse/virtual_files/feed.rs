@@ -24,7 +24,7 @@
 //! When a new daemon takes over the mount, events may be lost, so `fencefs events` prints a warning and
 //! continues.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -49,6 +49,22 @@ const MOST_QUEUED: usize = 16_384;
 const MOST_READERS: usize = 64;
 /// How often a parked read looks for a signal.
 const SIGNAL_POLL: Duration = Duration::from_millis(250);
+
+/// Bounds the queue between the store and the feed's thread.
+#[derive(Default)]
+struct QueueCounts {
+    queued: AtomicUsize,
+    /// The events that found the queue full, since the readers were last told.
+    dropped: AtomicU64,
+}
+
+impl QueueCounts {
+    /// Counts one more queued event, unless the queue is full.
+    fn admits_event(&self) -> bool {
+        let add = |queued| (queued < MOST_QUEUED).then_some(queued + 1);
+        self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+    }
+}
 
 impl Fs {
     /// Adds a reader, and returns its handle. The first one starts the feed.
@@ -79,25 +95,28 @@ impl Fs {
     }
 
     fn start_feed(self: &Arc<Self>) -> Result<()> {
-        let (sender, events) = mpsc::sync_channel(MOST_QUEUED);
-        let dropped = Arc::new(AtomicU64::new(0));
-        let (fs, missed) = (Arc::downgrade(self), Arc::clone(&dropped));
+        // A bounded channel would allocate all its slots now, and programs that open the feed often would fragment the heap.
+        let (sender, events) = mpsc::channel();
+        let counts = Arc::new(QueueCounts::default());
+        let thread_counts = Arc::clone(&counts);
+        let fs = Arc::downgrade(self);
         spawn("fencefs-feed", move || {
             while let Ok(event) = events.recv() {
+                thread_counts.queued.fetch_sub(1, Ordering::Relaxed);
                 let Some(fs) = fs.upgrade() else { return };
                 match event {
                     FeedEvent::Evicted(eviction) => fs.feed_eviction(&eviction),
                     FeedEvent::Removed(scope, generation) => fs.feed_removal(&scope, generation),
                     FeedEvent::End => fs.update_readers(|reader| reader.has_ended = true),
                 }
-                if let count @ 1.. = missed.swap(0, Ordering::Relaxed) {
+                if let count @ 1.. = thread_counts.dropped.swap(0, Ordering::Relaxed) {
                     fs.update_readers(|reader| reader.backlog.miss(count));
                 }
             }
         })?;
         self.store.set_feed(Some(Box::new(move |event| {
-            if sender.try_send(event).is_err() {
-                dropped.fetch_add(1, Ordering::Relaxed);
+            if !counts.admits_event() || sender.send(event).is_err() {
+                counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
         })));
         Ok(())

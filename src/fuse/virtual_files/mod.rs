@@ -126,8 +126,12 @@ impl VirtualIno {
 
 /// JSON objects, one a line.
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
-    let text: String = objects.into_iter().map(|object| format!("{}\n", Value::Object(object))).collect();
-    printable::lines(&text).into_owned().into_bytes()
+    let mut text = String::new();
+    for object in objects {
+        text.push_str(&printable::line(&Value::Object(object).to_string()));
+        text.push('\n');
+    }
+    text.into_bytes()
 }
 
 /// Logs the error of a line that ran at a close, because shells ignore the result of close(2).
@@ -255,7 +259,7 @@ impl Fs {
                 let (tenant, mut requests) = (tenant()?, self.removals.requests()?);
                 requests
                     .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
-                Some(lines(report::named(&self.removals, &requests)?))
+                Some(lines(report::each_named(&self.removals, &requests)?))
             }
             VirtualFile::Fleet => Some(lines(report::fleet(&self.removals)?)),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
