@@ -4,7 +4,7 @@
 //! estimator's is held. The `sample_` methods take the locked index and unlock it first, since all requests wait for it.
 //!
 //! To get the estimates, the daemon simulates its eviction policy on a sample of at most 32,768 keys. The
-//! simulation takes a few MiB of memory, and gives older traffic less and less weight.
+//! simulation takes up to 12 MiB of memory, and gives older traffic less and less weight.
 
 mod estimator;
 mod miniature;
