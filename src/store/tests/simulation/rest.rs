@@ -11,10 +11,11 @@ use super::steps::Op;
 use super::world::{WRITERS, World};
 use crate::store::Store;
 
-/// The write watch keeps a closed file open until its round ends, so the bytes get some time to reach zero.
+/// Polls as a daemon does, since a background thread may have a closed file open during any single poll.
 fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
+        store.survivors().look_at_open_files();
         store.sample_writes();
         let bytes = store.writes.staged_bytes();
         if bytes == 0 || Instant::now() > deadline {
