@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::error::Result;
 use crate::key::Key;
+use crate::store::evict::Slot;
 use crate::store::index::node::Source;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::{Index, NodeId};
@@ -60,6 +61,14 @@ impl Index {
     /// Whether a linked value is served from the attached directory.
     pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
+    }
+
+    /// The bytes that the tenant loses with a key: the value's, and those of its shadow.
+    pub(super) fn bytes_with_shadow(&self, slot: Slot) -> u64 {
+        let node = self.at(slot);
+        let shadows = self.attached.shadows.get(&node.tenant).filter(|shadows| shadows.bytes > 0);
+        let shadow_bytes = shadows.and_then(|shadows| shadows.by_key.get(&self.key_of(slot).ok()?));
+        node.blocks * 512 + shadow_bytes.copied().unwrap_or(0)
     }
 
     /// Marks a newly linked value as served from the attached directory.

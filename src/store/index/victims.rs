@@ -178,8 +178,8 @@ impl Index {
         let mut chosen_bytes = BytesByTenant::new();
         let chosen =
             except.chosen.iter().filter(|id| !self.is_leaving(**id)).chain(self.departures.victims.keys());
-        for node in chosen.filter_map(|id| self.linked(*id).ok()) {
-            *chosen_bytes.entry(node.tenant).or_default() += node.blocks * 512;
+        for slot in chosen.filter(|id| self.linked(**id).is_ok()).map(|id| id.slot()) {
+            *chosen_bytes.entry(self.at(slot).tenant).or_default() += self.bytes_with_shadow(slot);
         }
         let is_protected = |index: &Index, slot| {
             let gone_bytes = chosen_bytes.get(&index.at(slot).tenant).copied().unwrap_or(0);
@@ -265,7 +265,8 @@ impl Index {
         let tenant = self.tenants.get(node.tenant as usize);
         tenant.is_some_and(|t| {
             t.never_evicts()
-                || t.charged_bytes().saturating_sub(gone_bytes + node.blocks * 512) < t.reserve_bytes
+                || t.charged_bytes().saturating_sub(gone_bytes + self.bytes_with_shadow(slot))
+                    < t.reserve_bytes
         })
     }
 

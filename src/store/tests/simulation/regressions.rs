@@ -13,6 +13,7 @@ use crate::store::namespace::tenant_limits::TenantLimits;
 const WITH_BUCKETS: u64 = 1_798_610_974_566;
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
+const WITH_BUCKETS_FSYNC_AND_FIFO: u64 = 7_799_063_579_389;
 const WITH_CHECKSUMS: u64 = 1_798_634_055_350;
 const WITH_FIFO: u64 = 1_798_623_319_377;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
@@ -661,4 +662,23 @@ fn a_full_tenant_that_never_evicts_gets_no_block_for_the_late_record_of_a_direct
         Op::Rename { from, to, how: RenameHow::NoReplace },
     ];
     passes("ext4", WITHOUT_SYNCS, ops);
+}
+
+#[test]
+fn a_reserve_is_kept_when_a_victim_takes_its_shadow_along() {
+    let a = |name| Path::top("a").join(name);
+    let reserve = TenantLimits { reserve_bytes: Some(19_712), ..TenantLimits::default() };
+    let ops = [
+        Op::Unlink(a("m").join("a")),
+        // The rename copies its value into the store, but cannot delete it from the bucket.
+        Op::BreakDisk { call: "fdatasync", errno: libc::ENOSPC },
+        Op::Rename { from: a("k1"), to: a("m").join("d"), how: RenameHow::Replace },
+        Op::RepairDisk,
+        Op::Rename { from: a("k1"), to: a("k3"), how: RenameHow::Exchange },
+        Op::SetLimits("a", reserve),
+        Op::Retain(a("b"), 5),
+        Op::FillDisk,
+        Op::Background,
+    ];
+    passes("ext4", WITH_BUCKETS_FSYNC_AND_FIFO, ops);
 }
