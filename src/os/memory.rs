@@ -51,6 +51,8 @@ pub(crate) fn tune_allocator() {
         (libc::M_MMAP_THRESHOLD, 16 << 20),
         // glibc itself would choose twice the threshold above.
         (libc::M_TRIM_THRESHOLD, 32 << 20),
+        // Each arena grows to its own peak, and other arenas cannot use what it frees. glibc would make eight for each processor.
+        (libc::M_ARENA_MAX, std::thread::available_parallelism().map_or(1, |count| count.get() as i32)),
     ] {
         #[expect(unsafe_code, reason = "only the C library has this call")]
         // SAFETY: the call takes two numbers, and touches no memory that is in use.
