@@ -256,7 +256,8 @@ impl Index {
 
     /// Returns whether evicting a key would take its tenant below its reserve.
     pub(in crate::store) fn is_reserved(&self, slot: Slot) -> bool {
-        self.is_reserved_without(slot, self.leaving(Some(self.at(slot).tenant)).bytes)
+        let leaving = self.leaving_keys(Some(self.at(slot).tenant));
+        self.is_reserved_without(slot, leaving.map(|id| self.bytes_with_shadow(id.slot())).sum())
     }
 
     /// [`Index::is_reserved`] once the tenant has lost `gone_bytes`.
