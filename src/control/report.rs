@@ -62,7 +62,7 @@ use crate::ledger::{Pending, Request, RequestState, RosterEntry, StorageStatus, 
 use crate::long_step::{self, Advancing};
 use crate::os::kernel;
 use crate::store::Store;
-use crate::store::legacy::AttachedStatus;
+use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::status::{TenantCounts, TenantStatus};
 
 /// What only the mount knows.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::Store;
 use super::index::NodeId;
-use super::index::home::TenantEpoch;
 use super::removal::deleted_tenants::BaselineOwner;
 use super::removal::remove::{ForgetNames, Removal, ScopeState};
 use super::space::size::MountSizes;
@@ -15,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
+use crate::store::epoch::home::TenantEpoch;
 
 impl Store {
     /// Checks, before a removal, that everything below a tenant's directory belongs to that tenant.

@@ -74,7 +74,7 @@ use crate::error::Result;
 use crate::os::device::Number;
 use crate::os::kernel::{self, Feature};
 use crate::os::notify;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 use crate::tables::SplitMap;

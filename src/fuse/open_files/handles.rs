@@ -38,7 +38,7 @@ use crate::fuse::takeover::backings::Backing;
 use crate::fuse::writes::state::{Event, InodeUse, Write};
 use crate::fuse::writes::{EntryName, Flags};
 use crate::fuse::{Fs, NO_CACHE};
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::{NodeId, Staged};
 
 /// The reply to an open or a create: the two differ in the attributes that a create carries.

@@ -13,7 +13,7 @@ use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
 use crate::os::process::{self, ExitWatch, Process};
 use crate::os::{self, Attr, Timespec, calling_thread};
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::open_writes::StagedState;
 use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;

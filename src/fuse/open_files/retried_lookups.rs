@@ -22,7 +22,7 @@ use crate::fuse::writes::state::Action;
 use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
 use crate::fuse::writes::{EntryName, Flags};
 use crate::key::RecordKind;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::{self, NodeId};
 use crate::sync::Mutex;
 

@@ -25,7 +25,7 @@ use crate::fuse::writes::state::LastClose;
 use crate::key::Tenant;
 use crate::os::descriptor_shares::{Client, Clients};
 use crate::os::{self, process};
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::open_writes::StagedState;
 use crate::store::survivors::descriptors::OpenFile;

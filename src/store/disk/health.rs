@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use super::stand_in_cause::StandInCause;
 use super::superseded::OpeningStore;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Timespec};
-use crate::store::report::stand_in_cause::StandInCause;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 

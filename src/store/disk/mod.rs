@@ -2,6 +2,7 @@
 //! module knows nothing of the index.
 
 pub(super) mod allocation;
+pub mod checksum;
 pub(super) mod directory_rename;
 mod filesystem_quota;
 pub(super) mod free_space;
@@ -10,14 +11,17 @@ pub(super) mod health;
 pub(super) mod horizon;
 mod late_space;
 pub(super) mod open_shards;
+pub(super) mod owner;
 mod quarantine;
 mod read_ahead;
 pub(super) mod ready_files;
 pub(super) mod record_attribute;
+pub mod record_file;
 pub(super) mod spare;
+pub(super) mod stand_in_cause;
 pub(super) mod superseded;
-pub(super) mod top_mode;
 pub(super) mod trash;
+pub(super) mod user_attributes;
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

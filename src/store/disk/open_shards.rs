@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::key::{Digest, Epoch};
 use crate::os::Dir;
 use crate::os::process::descriptor_limit;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::sync::Mutex;
 
 /// Identifies a shard directory among those of all tenants and epochs.

@@ -12,6 +12,7 @@ mod ghosts;
 mod list;
 mod mq;
 mod no_eviction;
+pub(super) mod node_id;
 mod one_list;
 mod order;
 mod protected_keys;

@@ -7,11 +7,11 @@
 
 use std::time::Instant;
 
+use super::node_id::NodeId;
 use super::protected_keys::ProtectedKeys;
 use super::runs::{Access, Runs, Tenant, Use};
 use super::young::{YoungKeys, Youth};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
-use crate::store::index::node::NodeId;
 
 /// The eviction order of every linked value and symlink.
 pub struct Order {

@@ -16,8 +16,8 @@ use std::time::Instant;
 use hashbrown::{HashMap, HashSet};
 
 use super::Slot;
+use super::node_id::NodeId;
 use crate::config::{MAX_QUEUES, limits};
-use crate::store::index::node::NodeId;
 
 /// A client's thread. The low 22 bits are its process id, and the others tell the threads of a process apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
+use super::node_id::NodeId;
 use super::{Heat, SearchScope, Slot};
 use crate::config::limits;
-use crate::store::index::node::NodeId;
 use crate::tables::SplitMap;
 
 /// Why a key is young. Keys of an earlier variant are evicted first.

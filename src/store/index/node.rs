@@ -10,40 +10,13 @@ use crate::key::RecordKind;
 use crate::os::{Attr, FileHandle, Timespec};
 use crate::store::evict::Slot;
 
-/// Identifies a node by its slot and the slot's generation, which counts how often the slot was reused. The top eight
-/// bits are always 0, so callers may use them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct NodeId(pub u64);
-
-/// How many times a slot can be reused before its node IDs repeat. The number is so large that nothing still uses an old
-/// ID when it repeats.
-const GENERATIONS: u32 = 1 << 24;
+pub use crate::store::evict::node_id::NodeId;
 
 /// An ID that no node ever has.
 pub const NOWHERE: NodeId = NodeId(0);
 /// The root: the directory of tenants.
 pub const ROOT: NodeId = NodeId(1);
 pub(super) const ROOT_SLOT: Slot = 1;
-
-impl NodeId {
-    pub(super) fn new(slot: Slot, generation: u32) -> Self {
-        NodeId(u64::from(generation) << 32 | u64::from(slot))
-    }
-
-    /// The slot in the index.
-    pub fn slot(self) -> Slot {
-        self.0 as Slot
-    }
-
-    pub(super) fn generation(self) -> u32 {
-        (self.0 >> 32) as u32
-    }
-
-    /// Returns the generation that follows `generation`.
-    pub(super) fn after(generation: u32) -> u32 {
-        (generation + 1) % GENERATIONS
-    }
-}
 
 /// The stage of a node's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,14 +4,14 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 use super::check::Checked;
-use super::home::TenantEpoch;
-use super::relocation::Surplus;
 use super::{DirAttr, Directory, Index, Node, NodeId};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::renamed_directory::DirectoryRename;
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::epoch::relocation::Surplus;
 use crate::store::record_file::RecordPath;
 
 /// A snapshot of an empty directory, from which it can be linked again.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::home::TenantEpoch;
-use super::node::NodeId;
 use crate::config::TenantEviction;
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::evict::node_id::NodeId;
 
 /// A tenant's nodes, usage and limits.
 #[derive(Debug)]

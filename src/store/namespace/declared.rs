@@ -36,7 +36,7 @@ use crate::format::layout;
 use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Dir, SetTime};
-use crate::store::disk::top_mode::top_attr;
+use crate::store::records::top_mode::top_attr;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::About;
 use crate::store::space::quota::fits_reserves;

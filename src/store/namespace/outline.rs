@@ -19,7 +19,7 @@ use crate::os::{Dir, EntryType};
 use crate::percent::{decode, encode};
 use crate::scope::{Generation, Scope};
 use crate::store::index::{NodeId, ROOT};
-use crate::store::recovery::root_file::{read_root_file, write_root_file};
+use crate::store::root::root_file::{read_root_file, write_root_file};
 use crate::store::{Store, StoreRoot};
 
 /// The most directories below the tenants. Clients wait while a stand-in makes them.

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use super::staged_state::StagedState;
 use crate::config::limits;
 use crate::error::Kind;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::home::TenantEpoch;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 

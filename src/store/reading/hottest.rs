@@ -4,7 +4,7 @@ use crate::error::Result;
 use crate::key::RecordKind;
 use crate::store::Store;
 use crate::store::index::{Index, NodeId, ROOT};
-use crate::store::legacy::OpenValue;
+use crate::store::records::open::OpenValue;
 
 impl Index {
     fn is_value_below(&self, id: NodeId, dir: NodeId) -> bool {

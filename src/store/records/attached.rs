@@ -9,7 +9,7 @@ use super::open::OpenValue;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::{self, Attr, RangeLock};
-use crate::store::legacy::entry::{Layout, LegacyFile};
+use crate::store::mooncake::entry::{Layout, LegacyFile};
 
 /// For a value that is packed into one file with others, takes a shared lock on its byte range, so that the range
 /// is not reused while `file` is open. Returns whether the value is safe to read, which is always so for a value

@@ -3,12 +3,12 @@
 use std::fs::File;
 
 use super::Records;
-use super::record_file::RecordPath;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::os::{self, Attr, RenameHow, Timespec};
+use crate::store::disk::record_file::RecordPath;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::check::Checked;
-use crate::store::index::home::TenantEpoch;
 use crate::store::index::{Index, NodeId};
 
 /// A guard that keeps a directory from being removed while a value is published into it.

@@ -14,12 +14,12 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::Records;
 use super::lookup::LockedKey;
-use super::record_file::{RecordPath, Validation, judge_file};
 use crate::at_once::may_wait;
 use crate::error::Result;
 use crate::os::{self, Attr, FileHandle, Handles};
+use crate::store::disk::record_file::{RecordPath, Validation, judge_file};
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::home::TenantEpoch;
 use crate::store::index::node::Stamp;
 
 impl Records<'_> {

@@ -3,11 +3,11 @@
 //!
 //! Each key has its own lock, not one from a shared pool, so no tenant ever waits for another.
 
-use super::record_file::RecordPath;
 use crate::at_once::may_wait;
 use crate::error::Result;
 use crate::key::{Digest, RecordKind};
-use crate::store::index::home::TenantEpoch;
+use crate::store::disk::record_file::RecordPath;
+use crate::store::epoch::home::TenantEpoch;
 use crate::sync::{Condvar, Mutex};
 
 /// What a lock covers within its tenant.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::Records;
 use super::key_locks::KeyGuard;
-use super::record_file::RecordPath;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
 use crate::os;
 use crate::scope::Scope;
-use crate::store::index::home::TenantEpoch;
+use crate::store::disk::record_file::RecordPath;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
 
 /// A linked node whose key is locked: neither its name nor its record moves until this is dropped.

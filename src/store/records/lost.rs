@@ -1,9 +1,9 @@
 //! Deletes a record that a write error of the disk may have damaged.
 
 use super::Records;
-use super::record_file::RecordLookup;
 use crate::at_once::may_block;
 use crate::error::Result;
+use crate::store::disk::record_file::RecordLookup;
 use crate::store::index::{Index, NodeId};
 
 /// Why a value is quarantined after a write error. Pinned values and those of tenants that never evict may be the only

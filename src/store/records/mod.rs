@@ -13,11 +13,11 @@ pub(super) mod moves;
 pub(super) mod open;
 pub(super) mod place;
 pub(super) mod quarantine;
-pub mod record_file;
 mod relocation;
 mod retire;
 mod tenant_dirs;
 pub(super) mod tenant_limits;
+pub(super) mod top_mode;
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ use super::counters::Counters;
 use super::disk::Disk;
 use super::disk::horizon::Horizon;
 use super::index::check::Checked;
-use super::legacy::Attached;
 use super::report::errors::Errors;
 use super::report::events::Events;
 use crate::os::{Dir, Handles, Pace, Timespec};
+use crate::store::mooncake::attached::Attached;
 use key_locks::{KeyLocks, ShardLocks};
 
 /// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.

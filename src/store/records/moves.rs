@@ -4,14 +4,14 @@ use std::fs::File;
 
 use super::Records;
 use super::place::SourceFile;
-use super::record_file::{RecordLookup, RecordPath, absent};
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{MAX_XATTR_BYTES, Record};
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
+use crate::store::disk::record_file::{RecordLookup, RecordPath, absent};
+use crate::store::disk::user_attributes::copy_attributes;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::home::TenantEpoch;
-use crate::store::writing::attributes::copy_attributes;
 
 /// A change of a node's key, with the paths of its record before and after.
 #[derive(Clone, Copy)]

@@ -3,11 +3,11 @@
 use std::fs::File;
 
 use super::Records;
-use super::record_file::{RecordLookup, RecordPath, is_obstacle, judge};
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::Attr;
-use crate::store::index::home::TenantEpoch;
+use crate::store::disk::record_file::{RecordLookup, RecordPath, is_obstacle, judge};
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::records::lookup::LockedKey;
 
 /// A value that was opened to be read.

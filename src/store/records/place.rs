@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use super::Records;
 use super::lookup::LockedKey;
-use super::record_file::{RecordLookup, RecordPath, judge};
 use crate::error::{Kind, Result};
 use crate::key::Digest;
 use crate::os::{Attr, Dir, RenameHow, Timespec};
 use crate::store::disk::Applied;
 use crate::store::disk::open_shards::ShardId;
+use crate::store::disk::record_file::{RecordLookup, RecordPath, judge};
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::home::TenantEpoch;
 use crate::store::index::node::Stamp;
 
 /// A file that is about to be renamed into a shard.

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use super::Records;
-use super::record_file::{MISPLACED, RecordPath};
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::Digest;
 use crate::os::{self, Dir, RenameHow, XattrMode};
-use crate::store::index::home::TenantEpoch;
+use crate::store::disk::record_file::{MISPLACED, RecordPath};
+use crate::store::epoch::home::TenantEpoch;
 
 /// The attribute that is set on a quarantined record to name the tenant that it belonged to.
 pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";

@@ -3,12 +3,12 @@
 use super::Records;
 use super::lookup::LockedKey;
 use super::moves::{KeyChange, Moved};
-use super::record_file::{RecordLookup, RecordPath};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
+use crate::store::disk::record_file::{RecordLookup, RecordPath};
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::epoch::relocation::{Route, Surplus};
 use crate::store::index::NodeId;
-use crate::store::index::home::TenantEpoch;
-use crate::store::index::relocation::{Route, Surplus};
 
 impl<'a> Records<'a> {
     /// Moves one record of a renamed directory to its next path. The caller holds the key's lock. A directory rename

@@ -13,11 +13,11 @@ use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::os::Timespec;
 use crate::store::disk::Applied;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
-use crate::store::index::home::TenantEpoch;
-use crate::store::legacy::Attached;
-use crate::store::legacy::entry::{Layout, LegacyFile};
+use crate::store::mooncake::attached::Attached;
+use crate::store::mooncake::entry::{Layout, LegacyFile};
 use crate::store::records::lookup::LockedKey;
 use crate::store::report::errors::Errors;
 

@@ -2,10 +2,10 @@
 
 use super::Records;
 use super::tenant_limits::TenantLimits;
+use super::top_mode::set_top_mode;
 use crate::error::Result;
 use crate::os::Dir;
-use crate::store::disk::top_mode::set_top_mode;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 
 impl Records<'_> {
     /// Opens the directory of a tenant. If another program has deleted the directory, recreates it durably with its

@@ -11,13 +11,15 @@ use std::time::Instant;
 
 use super::order_file::{NO_RANK, SavedRank};
 use crate::error::{Error, Kind, Result};
-use crate::key::{Key, RecordKind, is_temporary_name};
+use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, Phase};
-use crate::os::is_allocated_ahead;
-use crate::os::{Attr, FileHandle, Timespec, memory};
+use crate::os::{Attr, FileHandle, is_allocated_ahead, memory};
 use crate::store::Store;
-use crate::store::evict::{Heat, Slot};
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::evict::Slot;
+use crate::store::index::load_row::{
+    ALLOCATED_AHEAD, ATTACHED, LoadRow, PINNED, SYMLINK, UNVERIFIED, implied_dir, link,
+};
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
 
 /// Progress is reported after this many keys.
@@ -47,43 +49,6 @@ pub(in crate::store) struct ScannedRecord<'a> {
     pub(in crate::store) handle: FileHandle,
     /// The record's position in the saved eviction order.
     pub(in crate::store) saved_rank: SavedRank,
-}
-
-/// A scanned record in compact form. It must be small, because a start keeps one for every key in memory while it also
-/// builds the index.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct LoadRow {
-    blocks: u64,
-    /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order
-    /// or, if the record has none, its ctime, which sorts after all positions.
-    warmth: u64,
-    /// The offset of the key in `Batch::keys`.
-    at: u32,
-    /// The slot of a value's directory, which [`link_directories`] finds. It means nothing if the key is not a valid path.
-    parent: Slot,
-    length: u16,
-    heat: Heat,
-    handle: FileHandle,
-    /// Bit flags: [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
-    marks: u8,
-}
-
-const PINNED: u8 = 1;
-const UNVERIFIED: u8 = 2;
-const ATTACHED: u8 = 4;
-const SYMLINK: u8 = 8;
-const ALLOCATED_AHEAD: u8 = 16;
-
-impl LoadRow {
-    fn is_marked(&self, mark: u8) -> bool {
-        self.marks & mark != 0
-    }
-
-    /// The row's key, among the `keys` of its batch.
-    fn key<'a>(&self, keys: &'a [u8]) -> &'a [u8] {
-        let at = self.at as usize;
-        &keys[at..at + usize::from(self.length)]
-    }
 }
 
 /// A directory's scanned record, with the attributes that its node keeps.
@@ -289,50 +254,4 @@ fn place(index: &mut Index, batch: &Batch, row: &LoadRow, key: &Key) -> Result<(
         index.recounts.begin(id, Instant::now());
     }
     Ok(())
-}
-
-/// Adds an implied directory to the index: one that has no record and exists only because of the keys below
-/// it.
-pub(in crate::store) fn implied_dir(index: &mut Index, parent: NodeId, name: &[u8]) -> Result<NodeId> {
-    let now = Timespec::now();
-    let above = index.dir(parent)?.attr;
-    let attr = DirAttr { mode: above.mode, atime: now, mtime: now, ctime: now, ..above };
-    link(index, parent, name, &LoadRow::default(), Some(Directory::new(attr, false)))
-}
-
-/// Links a recovered node into `parent` without updating the parent's times.
-fn link(
-    index: &mut Index,
-    parent: NodeId,
-    name: &[u8],
-    row: &LoadRow,
-    dir: Option<Directory>,
-) -> Result<NodeId> {
-    let tenant = index.tenant_of(parent)?.home.number;
-    let above = index.dir(parent)?;
-    let (attr, dirty) = (above.attr, above.dirty);
-    let is_value = dir.is_none();
-    let kind = match dir {
-        Some(_) => RecordKind::Directory,
-        None if row.is_marked(SYMLINK) => RecordKind::Symlink,
-        None => RecordKind::File,
-    };
-    let id = index.add_pending(parent, name, tenant, kind, dir);
-    index.join(id, row.blocks, attr.mtime)?;
-    if is_value {
-        index.order.restored(id.slot(), row.heat);
-        if is_temporary_name(name) {
-            index.order.await_rename(id.slot(), tenant);
-        }
-    }
-    let above = index.dir_mut(parent)?;
-    (above.attr, above.dirty) = (attr, dirty);
-    if row.is_marked(PINNED) {
-        index.set_pinned(id, true)?;
-    }
-    index.get_mut(id)?.content.unverified = row.is_marked(UNVERIFIED);
-    if row.is_marked(ATTACHED) {
-        index.mark_attached(id)?;
-    }
-    Ok(id)
 }

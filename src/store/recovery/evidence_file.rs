@@ -2,13 +2,13 @@
 
 use hashbrown::HashMap;
 
-use super::root_file::write_root_file;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::{Epoch, Tenant};
 use crate::scope::Scope;
 use crate::store::Store;
-use crate::store::removal::evidence::{self, cut};
+use crate::store::epoch::evidence::{self, cut};
+use crate::store::root::root_file::write_root_file;
 
 /// The first bytes of the file.
 const MAGIC: &[u8; 16] = b"FENCEFS-PROVEN1\n";

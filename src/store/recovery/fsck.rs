@@ -12,13 +12,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use super::checkpoint::{count_at_stop, take_mark};
-use super::root::{LedgerState, LockedRoot};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::{layout, layout::Shards, record, record::Record, renamed_directory};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, XattrMode};
 use crate::scope::Generation;
+use crate::store::disk::checksum::read_sum;
 use crate::store::disk::record_attribute::record_of;
 use crate::store::disk::trash;
 use crate::store::disk::trash::Trashed;
@@ -26,8 +26,8 @@ use crate::store::namespace::noted_rename::NotedRename;
 use crate::store::record_file;
 use crate::store::record_file::{Validation, is_obstacle};
 use crate::store::removal::ownership::{EpochDir, Visitor};
+use crate::store::root::store_root::{LedgerState, LockedRoot};
 use crate::store::threads::walkers::Walkers;
-use crate::store::writing::checksum::read_sum;
 use crate::sync::Mutex;
 
 /// Options of [`check`].

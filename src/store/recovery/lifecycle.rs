@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Recovery;
 use super::checkpoint::take_mark;
-use super::root::{ABOVE_QUOTA, StoreRoot};
 use crate::config::{DiskAmount, StoreSettings};
 use crate::error::Result;
 use crate::format::layout;
@@ -13,19 +11,22 @@ use crate::os::memory;
 use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
-use crate::store::disk::top_mode::top_attr;
 use crate::store::index::Index;
 use crate::store::index::check::Checked;
+use crate::store::mooncake::attach::attach;
 use crate::store::open_writes::Writes;
 use crate::store::records::RecordsState;
+use crate::store::records::top_mode::top_attr;
 use crate::store::removal::RemovalState;
 use crate::store::report::errors::Errors;
 use crate::store::report::events::Events;
+use crate::store::root::run_state::RunState;
+use crate::store::root::store_root::{ABOVE_QUOTA, StoreRoot};
 use crate::store::sizing::Sizing;
 use crate::store::space::CapacityState;
 use crate::store::survivors::SurvivorsState;
 use crate::store::threads::turn::Turn;
-use crate::store::{Outline, Store, evict, legacy};
+use crate::store::{Outline, Store, evict};
 
 impl Store {
     /// Opens and recovers a store. Tenants covered by the `pending` removals are not scanned, and their fences stay
@@ -51,7 +52,7 @@ impl Store {
         pending: &[Pending],
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
-        let attached = legacy::attach(&root, settings.attach.as_ref(), pending)?;
+        let attached = attach(&root, settings.attach.as_ref(), pending)?;
         let data = root.data()?;
         let has_room = root.has_room_to_start(&data)?;
         root.note_closed(false);
@@ -73,16 +74,16 @@ impl Store {
         disk.headroom().note(&space);
         disk.look_for_hidden_quota();
         let capacity = CapacityState::new(quota, space.total_bytes, disk.data())?;
-        let recovery = Recovery::open(disk.data(), stop.is_some())?;
+        let run_state = RunState::open(disk.data(), stop.is_some())?;
         if has_room {
-            root.spare.retry(|| recovery.mark_open(disk.data()))?;
+            root.spare.retry(|| run_state.mark_open(disk.data()))?;
         }
         let survivors = SurvivorsState::new(disk.data().attr()?.dev);
         let store = Arc::new(Store {
             removing: RemovalState::new(pending),
             capacity,
             records: RecordsState::new(disk.data(), stopped_at, attached),
-            horizon: Horizon::of(&disk, recovery.was_unclean())?,
+            horizon: Horizon::of(&disk, run_state.was_unclean())?,
             disk,
             index: Checked::new(Index::new(order, root_attr)),
             writes: Arc::new(Writes::new()),
@@ -93,7 +94,7 @@ impl Store {
             misfits: Default::default(),
             sizing: Sizing::new(settings),
             settings: settings.clone(),
-            recovery,
+            run_state,
             pending_hits: Default::default(),
             clients: Default::default(),
             counters: Counters::default(),
@@ -114,7 +115,7 @@ impl Store {
         if let Err(e) = store.removing().count_removed(undeleted) {
             store.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
-        store.recovery.note_ready();
+        store.run_state.note_ready();
         store.start_disk_check()?;
         store.start_watch()?;
         store.capacity().wake_keeper();
@@ -127,7 +128,7 @@ impl Store {
         let data = self.disk.data();
         let mark_open = || {
             take_mark(data)?;
-            self.recovery.mark_open(data)?;
+            self.run_state.mark_open(data)?;
             // The rest of the start creates files too.
             data.create_unnamed_file().map(drop)
         };
@@ -146,7 +147,7 @@ impl Store {
         self.drop_damaged_values()?;
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
         if !self.capacity().recount_waiting() {
-            self.recovery.invalidate_checkpoint();
+            self.run_state.invalidate_checkpoint();
         }
         self.join_order_writer();
         self.removing().verifier().join();

@@ -3,12 +3,12 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::root_file::{read_root_file, write_root_file};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::Dir;
+use crate::store::epoch::evidence::cut;
 use crate::store::index::retentions::Until;
-use crate::store::removal::evidence::cut;
+use crate::store::root::root_file::{read_root_file, write_root_file};
 
 const MAGIC: &[u8; 16] = b"FENCEFS-RETAIN1\n";
 

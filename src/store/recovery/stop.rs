@@ -13,7 +13,6 @@ use uuid::Uuid;
 use super::checkpoint::{Mark, save_trash_bytes};
 use super::order_file;
 use super::retentions_file::RetainedEntry;
-use super::root_file::NewRootFile;
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
     BEING_REMOVED, CheckpointEntry, DirectoryPart, Moment, Sum, TenantPart, encode_entry, encode_head,
@@ -24,11 +23,12 @@ use crate::long_step::{LongStep, Phase};
 use crate::os::{self, Timespec};
 use crate::scope::Scope;
 use crate::store::Store;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::{Heat, OrderWalk, Slot};
-use crate::store::index::home::TenantEpoch;
 use crate::store::index::retentions::Retentions;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, Node, NodeId, NodeState, Nodes, ROOT};
+use crate::store::root::root_file::NewRootFile;
 use crate::store::threads::pipeline;
 use crate::store::threads::walkers::Walkers;
 
@@ -66,7 +66,7 @@ impl Store {
     /// Does the part of a stop that can be done while clients are served. A failure is left for the stop to meet again.
     pub(crate) fn prepare_hand_over(&self) {
         let prepared = self.write_times().and_then(|()| self.write_order());
-        self.recovery.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
+        self.run_state.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
         if let Err(e) = prepared.and_then(|()| self.horizon.sync_names()) {
             log::info!("cannot prepare the hand-over: {e}");
         }
@@ -74,7 +74,7 @@ impl Store {
 
     /// Notes that the next daemon will open the store as soon as this one has closed it.
     pub(crate) fn note_hand_over(&self) {
-        self.recovery.hands_over.store(true, Ordering::Relaxed);
+        self.run_state.hands_over.store(true, Ordering::Relaxed);
     }
 
     /// Writes the state of a clean stop: unsaved directory times, the eviction order and the checkpoint.
@@ -92,8 +92,8 @@ impl Store {
         });
         // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
         self.horizon.sync_names()?;
-        let hands_over = self.recovery.hands_over.load(Ordering::Relaxed);
-        let with_order = !(hands_over && self.recovery.is_prepared.load(Ordering::Relaxed));
+        let hands_over = self.run_state.hands_over.load(Ordering::Relaxed);
+        let with_order = !(hands_over && self.run_state.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
         let edits = self.survivors().list_open_files_at(stop);
         let written = match held {
@@ -234,7 +234,7 @@ impl Store {
         if self.records().attached().is_some() {
             return Err(no_checkpoint("a legacy directory is attached, which other programs may change"));
         }
-        if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
+        if self.run_state.checkpoint_invalid.load(Ordering::Relaxed) {
             return Err(no_checkpoint("an operation failed halfway"));
         }
         let trash_bytes = (!index.has_uncounted_trash).then_some(index.trash_bytes);

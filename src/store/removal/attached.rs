@@ -12,7 +12,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::Pending;
 use crate::scope::{Mode, Scope};
-use crate::store::legacy::entry::{Rejected, TreeEntry};
+use crate::store::mooncake::entry::{Rejected, TreeEntry};
 
 impl Removing<'_> {
     /// Fails if the attached directory has an entry of unknown ownership, which might belong to `tenant`.

@@ -2,10 +2,10 @@
 //! however many keys they have.
 
 use super::Removing;
-use super::evidence::Evidence;
 use super::ownership::{EpochDir, Visitor};
 use crate::os::Dir;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::evidence::Evidence;
+use crate::store::epoch::home::TenantEpoch;
 
 /// A visitor that only updates the evidence, and changes nothing on disk.
 struct Learn<'a>(&'a Evidence);

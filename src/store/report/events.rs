@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
-use super::counters::Reason;
 use crate::key::{Key, Tenant};
 use crate::os::Attr;
 use crate::scope::{Generation, Scope};
 use crate::store::Store;
+use crate::store::counting::counters::Reason;
 use crate::store::index::{Index, NodeId};
 use crate::sync::Mutex;
 

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use super::counters::Counters;
-use super::traffic::TenantTraffic;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::store::Store;
+use crate::store::counting::counters::Counters;
+use crate::store::counting::traffic::TenantTraffic;
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{NodeId, ROOT};
-use crate::store::legacy::AttachedStatus;
+use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::removal::remove::ScopeState;
 
 /// A tenant's line of the status.

@@ -77,7 +77,7 @@ use super::Capacity;
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
 use crate::os;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
 

@@ -9,11 +9,9 @@ use super::Survivors;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os::{self, RangeLock};
+use crate::store::disk::user_attributes::READABLE_XATTR;
 use crate::store::index::NodeId;
 use crate::store::open_writes::StagedState;
-
-/// The attribute of a staged file that a descriptor can read. It tells the next daemon not to truncate the file, and holds a [`Label`].
-pub(in crate::store) const READABLE_XATTR: &str = "user.fencefs.readable";
 
 /// An inode of a mount, through which programs have a file of the store open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]

@@ -151,7 +151,7 @@ impl Survivors<'_> {
         for (file, holders) in found.files.into_values() {
             if let Err(e) = self.adopt(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");
-                self.store.recovery.invalidate_checkpoint();
+                self.store.run_state.invalidate_checkpoint();
             }
         }
         self.adopt_loans(found.lent);
@@ -186,7 +186,7 @@ impl Survivors<'_> {
             match self.adopt_edit(id, &holders) {
                 Ok(true) => return Ok(()),
                 // The file is still counted and watched, as one without a key.
-                Ok(false) | Err(_) => self.store.recovery.invalidate_checkpoint(),
+                Ok(false) | Err(_) => self.store.run_state.invalidate_checkpoint(),
             }
         }
         let label = Label::of(&file);

@@ -19,7 +19,7 @@ use crate::format::layout;
 use crate::os;
 use crate::store::Store;
 use crate::store::index::NodeId;
-use crate::store::recovery::root_file::write_root_file;
+use crate::store::root::root_file::write_root_file;
 use crate::store::threads::chore::Chore;
 use crate::sync::Mutex;
 

@@ -13,7 +13,8 @@ use crate::format::legacy::{self, FSDIR};
 use crate::os::{RenameHow, SetTime};
 use crate::scope::{Mode, Scope};
 use crate::store::SetAttr;
-use crate::store::legacy::{AttachedStatus, Layout};
+use crate::store::legacy::Layout;
+use crate::store::mooncake::attach::AttachedStatus;
 
 /// Returns store settings that attach the Mooncake directory `dir`, with the tenant rules in `map`.
 pub(super) fn attaching(dir: &Path, map: &[&str]) -> StoreSettings {

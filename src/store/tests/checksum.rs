@@ -9,7 +9,7 @@ use super::*;
 use crate::config::Checksum;
 use crate::format::record::{self, Record};
 use crate::os;
-use crate::store::writing::checksum::{Summed, read_sum};
+use crate::store::disk::checksum::{Summed, read_sum};
 
 fn with_checksums() -> Bench {
     Bench::new(StoreSettings { checksum: Checksum::On, ..StoreSettings::default() })
@@ -261,8 +261,8 @@ fn one_crash_causes_one_scan() {
     put(&bench, b"new", b"0123456789").unwrap();
     for _ in 0..2 {
         bench.close_and_reopen();
-        assert!(bench.recovery.is_from_checkpoint());
-        assert!(bench.recovery.was_unclean(), "an older release, which scans, must verify too");
+        assert!(bench.run_state.is_from_checkpoint());
+        assert!(bench.run_state.was_unclean(), "an older release, which scans, must verify too");
         let is_unverified =
             |name: &str| bench.verifies_first(bench.child(default_dir(&bench), name.as_bytes()).unwrap());
         assert_eq!(["read", "new", "bad"].map(is_unverified), [false, false, true]);

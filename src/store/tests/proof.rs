@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::removal::{fill, of_tenant};
 use super::*;
 use crate::os::{Dir, DirEntry, RenameHow};
-use crate::store::removal::evidence::Evidence;
+use crate::store::epoch::evidence::Evidence;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 
 /// The evidence stays complete through every kind of change and every kind of stop.

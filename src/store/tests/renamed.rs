@@ -160,7 +160,7 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         expected.remove(&path(b"from/k"));
         assert_eq!(tree(&bench), expected, "{steps}");
         bench.close_and_reopen();
-        assert!(bench.recovery.is_from_checkpoint() && !is_settled(&bench));
+        assert!(bench.run_state.is_from_checkpoint() && !is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}, after a stop");
         bench.reopen();
         assert_eq!(tree(&bench), expected, "{steps}, after a crash");

@@ -95,7 +95,7 @@ fn retentions_survive_every_kind_of_restart() {
             std::fs::remove_file(bench.root().join("retentions")).unwrap();
         }
         bench.reopen();
-        assert_eq!(bench.recovery.is_from_checkpoint(), has_file);
+        assert_eq!(bench.run_state.is_from_checkpoint(), has_file);
         assert_eq!(
             [b"a", b"b", b"c", b"u"].map(|name| minutes(&bench, name)),
             [Some(60), None, Some(120), None]

@@ -14,9 +14,9 @@ use crate::at_once::at_once;
 use crate::config::Quota;
 use crate::os::{self, RenameHow};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::epoch::fence::Fence;
 use crate::store::legacy::OpenValue;
 use crate::store::record_file::RecordLookup;
-use crate::store::removal::fence::Fence;
 use crate::sync::scheduled::{explore, find, point};
 
 static VALUE: [u8; 20_000] = [7; 20_000];

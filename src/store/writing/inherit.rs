@@ -8,11 +8,8 @@ use std::fs::File;
 use crate::error::Result;
 use crate::format::record;
 use crate::os::{self, Attr, Timespec, XattrMode};
+use crate::store::disk::user_attributes::attributes_of;
 use crate::store::open_writes::StagedState;
-use crate::store::survivors::descriptors::READABLE_XATTR;
-
-/// The extended attribute by which clients pin a value. The pin itself is stored in the record's metadata.
-pub(crate) const PIN: &str = "user.fencefs.pin";
 
 /// Whether a staged value inherits the extended attributes and the pin of the value that it replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,19 +29,6 @@ impl Inheritance {
     pub(super) fn is_outdated(self, old: &Attr) -> bool {
         self != Inheritance::Never && self != Inheritance::Copied { ino: old.ino, ctime: old.ctime }
     }
-}
-
-/// The `user.` attributes of a record, including its ACLs. Empty if the only one is the record metadata attribute.
-pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
-    let mut names = os::xattr_list(file)?;
-    names.retain(|name| name.starts_with("user.") && name != READABLE_XATTR);
-    let mut attributes = Vec::new();
-    if names.iter().any(|name| name != record::XATTR) {
-        for name in names {
-            attributes.extend(os::xattr_get(file, &name, 64 * 1024)?.map(|value| (name, value)));
-        }
-    }
-    Ok(attributes)
 }
 
 /// Gives `file` the extended attributes of `old`, except those that the writer of `file` has changed.
@@ -72,19 +56,4 @@ pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> 
         os::chown(file, Some(old.uid), Some(old.gid))?;
     }
     if is_another || attr.mode & 0o7777 != mode { os::chmod(file, mode) } else { Ok(()) }
-}
-
-/// Copies a record's extended attributes to the file that will replace it, and repeats if they changed during the
-/// copy. The order is kept and the record metadata attribute is included, so that the attributes fit into the new
-/// file as they did in the old one.
-pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
-    let mut copied = Vec::new();
-    loop {
-        let attributes = attributes_of(from)?;
-        if attributes == copied {
-            return Ok(());
-        }
-        attributes.iter().try_for_each(|(name, value)| os::xattr_set(to, name, value, os::XattrMode::Set))?;
-        copied = attributes;
-    }
 }

@@ -1,7 +1,6 @@
 //! Writing values: staging, publication, and edits in place.
 
 pub mod attributes;
-pub mod checksum;
 pub mod edit;
 mod growth;
 mod inherit;
@@ -9,4 +8,7 @@ pub mod publish;
 mod staged;
 mod sync;
 mod unnamed;
+mod verify;
 mod write_watch;
+
+pub use crate::store::disk::checksum;

@@ -3,31 +3,22 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use super::checksum::{self, StreamingChecksum, Summed};
-use super::inherit::{self, Inheritance};
+use super::inherit::Inheritance;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
 use crate::store::Store;
+use crate::store::disk::checksum::{StreamingChecksum, Summed};
+use crate::store::disk::owner::Owner;
 use crate::store::disk::ready_files::ReadyFile;
+use crate::store::disk::user_attributes::copy_attributes;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
-use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::open_writes::StagedState;
 use crate::store::space::growth::Allocation;
 use crate::store::space::quota::HeldRoom;
 use crate::store::space::victims::Evictor;
-
-/// The owner and permission bits of a new file or directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner {
-    /// Permission bits.
-    pub mode: u32,
-    /// Owner.
-    pub uid: u32,
-    /// Group.
-    pub gid: u32,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PublishProgress {
@@ -199,7 +190,7 @@ impl Staged {
     /// from before the copy, so that the publication can detect and merge later changes.
     pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
         self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
-        self.store.disk.spare().retry(|| inherit::copy_attributes(old, &self.file))
+        self.store.disk.spare().retry(|| copy_attributes(old, &self.file))
     }
 
     /// Makes a value for a new key inherit at its publication. If another writer publishes the same key first, this
@@ -392,7 +383,7 @@ impl Store {
             opener: None,
             store: Arc::clone(self),
             state,
-            passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
+            passing: self.new_checksum().filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
             room: None,
             closed_bytes: None,

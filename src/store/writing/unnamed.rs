@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use super::staged::{NamedBy, Owner, Staged};
+use super::staged::{NamedBy, Staged};
 use crate::error::Result;
 use crate::os;
 use crate::store::Store;
+use crate::store::disk::owner::Owner;
 use crate::store::evict::Opener;
 use crate::store::index::{NOWHERE, NodeId};
 use crate::store::record_file::RecordPath;

@@ -10,7 +10,7 @@ use crate::format::layout;
 use crate::store::Store;
 use crate::store::disk::superseded;
 use crate::store::namespace::outline::Outline;
-use crate::store::recovery::root_file::read_root_file;
+use crate::store::root::root_file::read_root_file;
 
 impl Store {
     /// Carries a stand-in's state into this store. `last` is the outline of the store that served before it.

@@ -9,8 +9,8 @@ use super::checks::require;
 use super::skips::is_excused;
 use crate::at_once::briefly;
 use crate::store::Store;
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::grants::BLOCK_BYTES;
-use crate::store::index::home::TenantEpoch;
 use crate::store::space::quota::SpaceRequest;
 use crate::store::tests::tenant;
 

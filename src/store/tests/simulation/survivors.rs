@@ -52,7 +52,7 @@ impl World<'_> {
         }
         self.excuse_loans_of_unfinished_removals();
         let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
-        let is_calm = !self.has_met_errors && !store.recovery.was_unclean() && !self.is_moving();
+        let is_calm = !self.has_met_errors && !store.run_state.was_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint =
             is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
         // The guarded tenant's own staged files would take it beyond its reserve.
@@ -114,7 +114,7 @@ impl World<'_> {
         require!(
             !std::mem::take(&mut files.expects_checkpoint)
                 || is_faulted
-                || store.recovery.is_from_checkpoint(),
+                || store.run_state.is_from_checkpoint(),
             "open files make a hand-over scan the store: {} of them",
             files.survivors.len()
         );

@@ -13,7 +13,7 @@ const LEVELS: usize = 8;
 impl Attached {
     /// Empties Mooncake's staging directory. It is not an error if the filesystem is read-only, or if something
     /// unexpected, such as a symbolic link or a mount point, is in the way.
-    pub(super) fn empty_staging(&self) -> Result<()> {
+    pub(in crate::store) fn empty_staging(&self) -> Result<()> {
         let staging = self.tree.fsdir().read_dir(STAGING);
         let emptied = staging.and_then(|dir| dir.map_or(Ok(()), |dir| empty(&dir, LEVELS)));
         match emptied {

@@ -187,7 +187,7 @@ impl Tree {
     }
 
     /// Opens the directories of SGLang's ranks that have values. Returns each with its path from the fsdir.
-    pub(super) fn ranks(&self) -> Result<Vec<(PathBuf, Tree)>> {
+    pub(in crate::store) fn ranks(&self) -> Result<Vec<(PathBuf, Tree)>> {
         let mut ranks = Vec::new();
         for Rejected { path, .. } in self.nested()? {
             let way = PathBuf::from(OsStr::from_bytes(&path));
@@ -201,7 +201,7 @@ impl Tree {
     }
 
     /// Turns a path from the fsdir into one from the storage directory.
-    pub(super) fn path_from_top(&self, at: &[u8]) -> PathBuf {
+    pub(in crate::store) fn path_from_top(&self, at: &[u8]) -> PathBuf {
         match at.strip_prefix(b"../") {
             None if self.parent.is_some() => self.fsdir_name.join(OsStr::from_bytes(at)),
             beside => OsStr::from_bytes(beside.unwrap_or(at)).into(),

@@ -32,13 +32,13 @@ pub(in crate::store) fn write_root_file(
 }
 
 /// The name that the next content of a file has while it is written.
-pub(super) fn unfinished_name(name: &str) -> String {
+pub(in crate::store) fn unfinished_name(name: &str) -> String {
     format!("{name}.new")
 }
 
 /// The next content of a file at the store's root, under a temporary name. Dropping it deletes it, so that no partial
 /// file stays on a full disk.
-pub(super) struct NewRootFile<'a> {
+pub(in crate::store) struct NewRootFile<'a> {
     root: &'a Dir,
     name: &'a str,
     /// `None` once the file has its name.
@@ -51,7 +51,7 @@ pub(super) struct NewRootFile<'a> {
 
 impl<'a> NewRootFile<'a> {
     /// With `is_durable`, the content and the name will survive a power loss.
-    pub(super) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
+    pub(in crate::store) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
         let temporary = unfinished_name(name);
         root.unlink(&temporary)?;
         let file = root.create_file(&temporary, 0o600)?;
@@ -66,12 +66,12 @@ impl<'a> NewRootFile<'a> {
         })
     }
 
-    pub(super) fn file(&self) -> &File {
+    pub(in crate::store) fn file(&self) -> &File {
         &self.file
     }
 
     /// Appends `bytes`.
-    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<()> {
+    pub(in crate::store) fn write(&mut self, bytes: &[u8]) -> Result<()> {
         if self.buffer.len() + bytes.len() < BUFFER_BYTES {
             self.buffer.extend_from_slice(bytes);
             return Ok(());
@@ -92,7 +92,7 @@ impl<'a> NewRootFile<'a> {
     }
 
     /// Gives the file its name.
-    pub(super) fn replace(mut self) -> Result<()> {
+    pub(in crate::store) fn replace(mut self) -> Result<()> {
         self.write_buffer_and(&[])?;
         if self.is_durable {
             os::sync_file(&self.file)?;

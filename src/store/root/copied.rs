@@ -52,7 +52,7 @@ pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> 
 }
 
 /// Commands that copy a store with its attributes, for error messages.
-pub(super) const HOW: &str =
+pub(in crate::store) const HOW: &str =
     "cp -a, rsync -aX, or tar --xattrs --xattrs-include='user.*' (to pack and to unpack)";
 
 /// Searches the store for a record that has its extended attribute, and returns whether it found one. Counts the
@@ -86,7 +86,7 @@ fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
 }
 
 /// Returns whether `file` lacks the record attribute.
-pub(super) fn is_bare(file: &std::fs::File) -> Result<bool> {
+pub(in crate::store) fn is_bare(file: &std::fs::File) -> Result<bool> {
     match read_record_attribute(file) {
         Err(e) if e.kind() == Kind::Range => Ok(false),
         found => Ok(found?.is_none()),

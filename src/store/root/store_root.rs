@@ -20,14 +20,12 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
 use crate::format::superblock::Superblock;
 use crate::key::{Epoch, Tenant};
-use crate::ledger::Ledger;
-use crate::ledger::{self, Applied, Database, LocalLedger, StorageFile};
+use crate::ledger::{self, Applied, Database, Ledger, LocalLedger, StorageFile};
 use crate::os::{self, Dir, EntryType, RenameHow, XattrMode};
 use crate::printable::shell_word;
 use crate::scope::{Generation, Scope};
 use crate::store::disk::spare::Spare;
 use crate::store::disk::trash;
-use crate::store::namespace::tenants::older_than_the_data;
 
 /// A store that this process has locked but not yet recovered.
 #[derive(Debug)]
@@ -42,7 +40,7 @@ pub struct StoreRoot {
     pub(in crate::store) notes_syncs: bool,
     pub(in crate::store) spare: Spare,
     /// XXH3-64 of the format file.
-    pub(super) superblock_sum: u64,
+    pub(in crate::store) superblock_sum: u64,
     /// Holds the flock while the store is open. It is the last field, so the ledger is closed before the lock
     /// is released.
     pub(super) _lock: std::fs::File,
@@ -179,7 +177,7 @@ impl StoreRoot {
 
     /// Returns whether the filesystem takes the attributes that a start writes. Above a quota, XFS and btrfs
     /// refuse every change but a deletion.
-    pub(super) fn has_room_to_start(&self, data: &Dir) -> Result<bool> {
+    pub(in crate::store) fn has_room_to_start(&self, data: &Dir) -> Result<bool> {
         let refuses_files = || data.create_unnamed_file().is_err_and(|e| e.is_full_disk());
         match self.spare.retry(|| require_xattrs(data, &self.path)) {
             Err(e) if e.is_full_disk() && os::needs_spare_blocks(data) && refuses_files() => Ok(false),
@@ -188,7 +186,7 @@ impl StoreRoot {
     }
 }
 
-pub(super) const ABOVE_QUOTA: &str =
+pub(in crate::store) const ABOVE_QUOTA: &str =
     "the store has no room to start (raise its filesystem's quota, or free some space)";
 
 /// Checks that the ledger and the data are consistent, before either is opened for writing.
@@ -243,25 +241,25 @@ fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
 
 /// A store that is locked for fsck. Unlike [`StoreRoot`], it does not create missing parts.
 #[derive(Debug)]
-pub(super) struct LockedRoot {
-    pub(super) dir: Dir,
+pub(in crate::store) struct LockedRoot {
+    pub(in crate::store) dir: Dir,
     /// The store is on a snapshot or a read-only mount.
-    pub(super) is_read_only: bool,
+    pub(in crate::store) is_read_only: bool,
     path: PathBuf,
     _lock: Option<std::fs::File>,
 }
 
 /// The applied and pending removals in a ledger.
 #[derive(Debug, Default)]
-pub(super) struct LedgerState {
-    pub(super) applied: Applied,
+pub(in crate::store) struct LedgerState {
+    pub(in crate::store) applied: Applied,
     /// Removals that were requested and are not applied yet.
-    pub(super) pending: Vec<(Scope, Generation)>,
+    pub(in crate::store) pending: Vec<(Scope, Generation)>,
 }
 
 impl LedgerState {
     /// Returns the epoch that a tenant will have after its pending removals, if it has any.
-    pub(super) fn pending_of(&self, tenant: &Tenant) -> Option<Epoch> {
+    pub(in crate::store) fn pending_of(&self, tenant: &Tenant) -> Option<Epoch> {
         let its = self.pending.iter().filter(|(scope, _)| scope.includes_tenant(tenant));
         its.map(|(_, generation)| (*generation).into()).max()
     }
@@ -269,7 +267,7 @@ impl LedgerState {
 
 impl LockedRoot {
     /// Locks the store at `root`. A directory that is not a store is refused and left unchanged.
-    pub(super) fn take(root: &Path) -> Result<LockedRoot> {
+    pub(in crate::store) fn take(root: &Path) -> Result<LockedRoot> {
         let dir = Dir::open_root(root)?;
         let path = root
             .canonicalize()
@@ -292,16 +290,16 @@ impl LockedRoot {
     }
 
     /// Checks that the ledger and the data are consistent, as a start does.
-    pub(super) fn check_ledger(&self, storage_id: Uuid) -> Result<()> {
+    pub(in crate::store) fn check_ledger(&self, storage_id: Uuid) -> Result<()> {
         check_ledger_against_data(&self.dir, &self.path, storage_id, refuse_unknown_removals)
     }
 
-    pub(super) fn superblock(&self) -> Result<Superblock> {
+    pub(in crate::store) fn superblock(&self) -> Result<Superblock> {
         decode(&open_superblock(&self.dir, &self.path)?, &self.path)
     }
 
     /// Reads the ledger from a copy of its file, since opening it may write.
-    pub(super) fn read_ledger(&self, storage_id: Uuid) -> Result<LedgerState> {
+    pub(in crate::store) fn read_ledger(&self, storage_id: Uuid) -> Result<LedgerState> {
         if self.dir.stat(layout::LEDGER)?.is_none() {
             return if self.dir.stat(layout::DATA)?.is_some() {
                 Err(without_ledger(&self.path))
@@ -529,4 +527,15 @@ fn require_xattrs(data: &Dir, path: &Path) -> Result<()> {
         _ => e,
     })?;
     os::xattr_remove(data, "user.fencefs.probe").map(drop)
+}
+
+pub(in crate::store) fn older_than_the_data(path: &str, known: Epoch) -> Error {
+    Error::new(
+        Kind::Corrupt,
+        format!(
+            "{path} comes from a removal that {} does not know (its latest is {known}): the ledger is \
+             older than the data; restore the newest one",
+            layout::LEDGER
+        ),
+    )
 }

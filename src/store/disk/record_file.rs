@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::fs::File;
 
+use super::record_attribute::read_record_attribute;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::Shards;
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr};
-use crate::store::disk::record_attribute::read_record_attribute;
-use crate::store::index::home::TenantEpoch;
+use crate::store::epoch::home::TenantEpoch;
 
 /// The location of a key's record within a tenant's epoch directory.
 #[derive(Debug, Clone)]
@@ -54,7 +54,12 @@ impl RecordPath {
 
     /// During a directory rename, a record's file may be stored under another key than the one that clients see.
     /// Returns the record's path under that other `key`. The result still uses the same key lock as `self`.
-    pub(super) fn resolved(&self, tenant_epoch: &TenantEpoch, key: Key, kind: RecordKind) -> RecordPath {
+    pub(in crate::store) fn resolved(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        key: Key,
+        kind: RecordKind,
+    ) -> RecordPath {
         RecordPath { name: self.name, is_resolved: true, ..RecordPath::new(tenant_epoch, key, kind) }
     }
 
@@ -78,7 +83,7 @@ pub enum RecordLookup {
 }
 
 /// The reason given for a record that is invalid because it is stored under another key's digest.
-pub(super) const MISPLACED: &str = "its file name does not match its key";
+pub(in crate::store) const MISPLACED: &str = "its file name does not match its key";
 /// The reason given for a record whose file and attribute disagree on the value's length.
 pub(in crate::store) const OTHER_LENGTH: &str = "its length has changed since it was published";
 

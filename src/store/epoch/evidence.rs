@@ -78,7 +78,7 @@ impl ListedShard {
     }
 
     /// Returns whether the evidence proves `entry`, so that it need not be read.
-    pub(super) fn knows(&self, entry: &DirEntry) -> bool {
+    pub(in crate::store) fn knows(&self, entry: &DirEntry) -> bool {
         self.group_of(entry).is_some_and(|(group, _)| self.are_known[group])
     }
 }
@@ -146,7 +146,7 @@ impl Evidence {
     }
 
     /// Returns whether a shard still has the ctime that it had when a listing found only proven records.
-    pub(super) fn is_unchanged(&self, shard: u16, changed: Timespec) -> bool {
+    pub(in crate::store) fn is_unchanged(&self, shard: u16, changed: Timespec) -> bool {
         self.known.lock().unchanged_since.get(&shard) == Some(&nanoseconds(changed))
     }
 

@@ -3,14 +3,14 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use super::evidence::Evidence;
+use super::fence::Fence;
+use super::relocation::Relocation;
 use crate::format::layout::Shards;
 use crate::format::record::Record;
 use crate::key::{Epoch, Key, RecordKind, Tenant};
 use crate::os::{Below, Dir};
 use crate::store::counters::Counters;
-use crate::store::index::relocation::Relocation;
-use crate::store::removal::evidence::Evidence;
-use crate::store::removal::fence::Fence;
 use crate::sync::Mutex;
 
 /// A tenant's directories and state under one epoch. A removal creates a new `TenantEpoch`, which makes the old one

@@ -1,0 +1,8 @@
+//! The store's top directory: its lock, its superblock, its ledger and the other files beside the data.
+
+pub(super) mod copied;
+mod ledger_file;
+mod permissions;
+pub(super) mod root_file;
+pub(super) mod run_state;
+pub(super) mod store_root;

@@ -1,0 +1,96 @@
+//! How this run of the store began, and whether its stop may write a checkpoint.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use crate::error::Result;
+use crate::os::{self, Dir, XattrMode};
+use crate::store::threads::chore::Chore;
+use crate::sync::Mutex;
+
+/// The extended attribute of the data directory by which a start detects an unclean stop. It is set while a daemon has
+/// the store open. After an unclean stop, it stays set until every record with a checksum has been verified.
+pub(in crate::store) const UNCLEAN_XATTR: &str = "user.fencefs.unclean";
+
+/// How this start recovered the store, and the state of the files that the next start reads.
+pub(in crate::store) struct RunState {
+    pub(in crate::store) unclean: bool,
+    pub(in crate::store) follows_crash: bool,
+    pub(in crate::store) ready_at: OnceLock<Instant>,
+    pub(in crate::store) from_checkpoint: AtomicBool,
+    pub(in crate::store) checkpoint_invalid: AtomicBool,
+    /// Whether the file `order` was written for the coming hand-over.
+    pub(in crate::store) is_prepared: AtomicBool,
+    /// Whether another daemon opens the store as soon as it is closed.
+    pub(in crate::store) hands_over: AtomicBool,
+    pub(in crate::store) order_writer: Chore,
+    /// Held while the file `order` is written beside the clients.
+    pub(in crate::store) writing_order: Mutex<()>,
+    /// How many key uses the eviction order had counted when the file `order` was last written. If the count is still
+    /// the same, the file need not be rewritten.
+    pub(in crate::store) uses_in_order_file: AtomicU64,
+}
+
+impl RunState {
+    /// Finds out whether the last daemon stopped cleanly. `has_mark` says that it left a checkpoint.
+    pub(in crate::store) fn open(data: &Dir, has_mark: bool) -> Result<Self> {
+        let unclean = os::xattr_get(data, UNCLEAN_XATTR, 8)?.is_some();
+        Ok(RunState {
+            unclean,
+            // A store stays unclean through clean stops until all its checksums are verified.
+            follows_crash: unclean && !has_mark,
+            ready_at: OnceLock::new(),
+            from_checkpoint: AtomicBool::new(false),
+            checkpoint_invalid: AtomicBool::new(false),
+            is_prepared: AtomicBool::new(false),
+            hands_over: AtomicBool::new(false),
+            writing_order: Mutex::new(()),
+            order_writer: Chore::just_done("fencefs-order"),
+            uses_in_order_file: AtomicU64::new(0),
+        })
+    }
+
+    /// Marks the store on disk as open.
+    pub(in crate::store) fn mark_open(&self, data: &Dir) -> Result<()> {
+        if self.unclean {
+            return Ok(());
+        }
+        os::xattr_set(data, UNCLEAN_XATTR, b"1", XattrMode::Set)?;
+        data.sync()
+    }
+
+    /// Returns whether the last daemon left the store without a clean stop.
+    pub(in crate::store) fn was_unclean(&self) -> bool {
+        self.unclean
+    }
+
+    pub(in crate::store) fn note_ready(&self) {
+        self.ready_at.get_or_init(Instant::now);
+    }
+
+    /// Returns whether this start loaded the checkpoint instead of scanning.
+    pub(in crate::store) fn is_from_checkpoint(&self) -> bool {
+        self.from_checkpoint.load(Ordering::Relaxed)
+    }
+
+    /// Makes the next start scan the store. Call it when the index and the disk may disagree.
+    pub(in crate::store) fn invalidate_checkpoint(&self) {
+        self.checkpoint_invalid.store(true, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_that_follows_no_stop_is_unclean() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = Dir::open_root(dir.path()).unwrap();
+        let first = RunState::open(&data, false).unwrap();
+        assert!(!first.was_unclean());
+        first.mark_open(&data).unwrap();
+        assert!(RunState::open(&data, false).unwrap().was_unclean());
+    }
+}

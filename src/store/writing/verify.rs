@@ -1,0 +1,110 @@
+//! Sums a value for its checksum, and verifies a value that a crash may have damaged before it is served.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use crate::config::Checksum;
+use crate::error::Result;
+use crate::store::Store;
+use crate::store::disk::checksum::{StreamingChecksum, Summed, read_sum};
+use crate::store::index::NodeId;
+use crate::store::record_file::RecordLookup;
+
+impl Store {
+    /// Returns whether records get a checksum.
+    pub fn keeps_checksums(&self) -> bool {
+        self.settings.checksum == Checksum::On
+    }
+
+    /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
+    /// record never gets a checksum.
+    pub fn note_unseen(&self, id: NodeId) {
+        if let Ok(node) = self.index.lock().get_mut(id) {
+            node.content.unseen = true;
+        }
+    }
+
+    /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
+    /// take long.
+    pub fn verifies_first(&self, id: NodeId) -> bool {
+        self.run_state.was_unclean() && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
+    }
+
+    /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be
+    /// read.
+    pub(super) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<Summed> {
+        if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
+            return None;
+        }
+        let edits = self.writes.edits_of(id);
+        match read_sum(file) {
+            Ok((value, size_bytes)) => Some(Summed { value, size_bytes, edits }),
+            Err(e) => {
+                log::warn!("cannot compute a value's checksum, so it has none: {e}");
+                None
+            }
+        }
+    }
+
+    /// Returns whether a checksum that was computed without the key's lock is still current. Call it under
+    /// the lock.
+    pub(super) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
+        sum.edits == self.writes.edits_of(id) && sum.size_bytes == size_bytes
+    }
+
+    /// Verifies the content of a record before its first use after an unclean stop. One that fails is quarantined, and
+    /// its key is a miss.
+    pub(in crate::store) fn verify_first(&self, id: NodeId) -> Result<()> {
+        for attempt in 0..=TRIES {
+            if !self.verifies_first(id) {
+                return Ok(());
+            }
+            let edits = self.writes.edits_of(id);
+            let Some(lock) = self.records().lock_key(id)? else { return Ok(()) };
+            let (tenant_epoch, place) = (Arc::clone(&lock.tenant_epoch), lock.place.clone());
+            let RecordLookup::Record(file, _, record) =
+                self.records().open_record(&tenant_epoch, &place, false)?
+            else {
+                return Ok(());
+            };
+            // Release the key's lock during the read. The last attempt keeps the lock, so that no edit can disturb
+            // it.
+            let lock = (attempt == TRIES).then_some(lock);
+            let is_sound = match record.checksum {
+                Some(expected) => read_sum(&file)?.0 == expected,
+                None => true,
+            };
+            if is_sound {
+                drop(lock);
+                if let Ok(node) = self.index.lock().get_mut(id) {
+                    node.content.unverified = false;
+                }
+                return Ok(());
+            }
+            let _lock = match lock {
+                Some(lock) => lock,
+                None => {
+                    let Some(lock) = self.records().lock_key(id)? else { return Ok(()) };
+                    if lock.place.digest != place.digest || self.writes.edits_of(id) != edits {
+                        continue;
+                    }
+                    lock
+                }
+            };
+            let digest = place.on_disk(&tenant_epoch).digest;
+            self.records().quarantine(&tenant_epoch, digest, "its content does not match its checksum")?;
+            self.records().forget_linked(id);
+            return Ok(());
+        }
+        Ok(())
+    }
+
+    /// Creates the running checksum for a new value, if the store keeps checksums.
+    pub(in crate::store) fn new_checksum(&self) -> Option<Arc<StreamingChecksum>> {
+        self.keeps_checksums().then(Arc::default)
+    }
+}
+
+/// How many times verification tries to read a value without the key's lock. If an edit disturbs every try, it
+/// reads once more while holding the lock.
+pub(super) const TRIES: u32 = 3;
