@@ -1,22 +1,237 @@
 //! The methods of [`Store`] that only forward a call to one of the store's parts, such as `Removing` or `Capacity`.
 
 use std::fs::File;
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use super::Store;
-use super::index::NodeId;
-use super::removal::deleted_tenants::BaselineOwner;
-use super::removal::remove::{ForgetNames, Removal, ScopeState};
-use super::space::size::MountSizes;
-use crate::config::DiskAmount;
+use crate::config::{DiskAmount, StoreSettings};
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
-use crate::os::{Timespec, XattrMode};
+use crate::ledger::{Pending, StorageFile};
+use crate::os::{self, Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
+use crate::store::counters::Counters;
+use crate::store::counting::shared::HasCounters;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
 use crate::store::epoch::home::TenantEpoch;
+use crate::store::index::NodeId;
+use crate::store::index::check::Checked;
+use crate::store::namespace::declared::Declared;
+use crate::store::namespace::misfits::Misfits;
+use crate::store::open_writes::Writes;
+use crate::store::reading::client_threads::ClientThreads;
+use crate::store::reading::hits::PendingHits;
+use crate::store::records::Records;
+use crate::store::recovery::opening::open_base;
+use crate::store::removal::Removing;
+use crate::store::removal::deleted_tenants::BaselineOwner;
+use crate::store::removal::remove::{ForgetNames, Removal, ScopeState};
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::report::sizing::Sizing;
+use crate::store::root::run_state::RunState;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::space::Capacity;
+use crate::store::space::size::MountSizes;
+use crate::store::survivors::SurvivorsState;
+use crate::store::{Event, Outline};
+
+/// An open store.
+pub struct Store {
+    pub(super) removing: Arc<Removing>,
+    pub(super) capacity: Arc<Capacity>,
+    pub(super) records: Arc<Records>,
+    pub(super) disk: Arc<Disk>,
+    pub(super) horizon: Arc<Horizon>,
+    pub(super) index: Arc<Checked>,
+    pub(super) writes: Arc<Writes>,
+    pub(super) events: Arc<Events>,
+    pub(super) errors: Arc<Errors>,
+    pub(super) sizing: Arc<Sizing>,
+    pub(super) run_state: Arc<RunState>,
+    pub(super) settings: Arc<StoreSettings>,
+    /// Counters since the store was opened.
+    pub counters: Counters,
+    pub(super) survivors_state: SurvivorsState,
+    pub(super) declared: Declared,
+    pub(super) misfits: crate::sync::Mutex<Misfits>,
+    pub(super) pending_hits: PendingHits,
+    pub(super) clients: ClientThreads,
+    /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
+    pub(super) root: Arc<StoreRoot>,
+}
+
+tables!(Store { removing, capacity, records, disk, index, writes, errors, sizing } except { horizon, settings, root });
+
+impl std::fmt::Debug for Store {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Store({})", self.root.path.display())
+    }
+}
+
+impl HasCounters for Store {
+    fn counters(&self) -> &Counters {
+        &self.counters
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        self.stop_keeper();
+        self.disk.join_read_ahead();
+    }
+}
 
 impl Store {
+    /// Opens and recovers a store. Tenants covered by the `pending` removals are not scanned, and their fences stay
+    /// closed until [`Store::open_scope`]. `progress` is called with a phase and a count.
+    pub fn open(
+        root: StoreRoot,
+        settings: &StoreSettings,
+        pending: &[Pending],
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<Arc<Store>> {
+        let store = Store::open_without_keeper(root, settings, pending, progress)?;
+        store.change_back(None, &Outline::default())?;
+        store.removing().count_old_trash();
+        store.start_keeper()?;
+        Ok(store)
+    }
+
+    /// Like [`Store::open`], but nothing expires or is evicted in the background until [`Store::start_keeper`].
+    /// After a crash, the trash is not counted until [`Store::collect_trash`].
+    pub(crate) fn open_without_keeper(
+        root: StoreRoot,
+        settings: &StoreSettings,
+        pending: &[Pending],
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<Arc<Store>> {
+        let (base, opening) = open_base(root, settings, pending)?;
+        let device = base.disk.data().attr()?.dev;
+        // Each room borrows only earlier ones.
+        let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
+        let capacity = Arc::new(Capacity::new(&base, &records, opening.quota, opening.disk_bytes)?);
+        let removing = Arc::new(Removing::new(&base, &records, &capacity, pending));
+        let store = Arc::new(Store {
+            removing,
+            capacity,
+            records,
+            disk: base.disk,
+            horizon: base.horizon,
+            index: base.index,
+            writes: base.writes,
+            events: base.events,
+            errors: base.errors,
+            sizing: base.sizing,
+            run_state: base.run_state,
+            settings: base.settings,
+            counters: Counters::default(),
+            survivors_state: SurvivorsState::new(device),
+            declared: Default::default(),
+            misfits: Default::default(),
+            pending_hits: Default::default(),
+            clients: Default::default(),
+            root: base.root,
+        });
+        base.counters.bind(&store);
+        store.start(opening.stop, opening.has_room, progress)?;
+        Ok(store)
+    }
+}
+
+/// The parts of the store, for the code of this crate.
+impl Store {
+    pub(crate) fn records(&self) -> &Arc<Records> {
+        &self.records
+    }
+
+    pub(crate) fn capacity(&self) -> &Arc<Capacity> {
+        &self.capacity
+    }
+
+    pub(crate) fn removing(&self) -> &Arc<Removing> {
+        &self.removing
+    }
+
+    pub(crate) fn disk(&self) -> &Arc<Disk> {
+        &self.disk
+    }
+
+    pub(crate) fn horizon(&self) -> &Arc<Horizon> {
+        &self.horizon
+    }
+
+    pub(crate) fn index(&self) -> &Arc<Checked> {
+        &self.index
+    }
+
+    pub(crate) fn writes(&self) -> &Arc<Writes> {
+        &self.writes
+    }
+
+    pub(crate) fn events(&self) -> &Arc<Events> {
+        &self.events
+    }
+
+    pub(crate) fn errors(&self) -> &Arc<Errors> {
+        &self.errors
+    }
+
+    pub(crate) fn run_state(&self) -> &Arc<RunState> {
+        &self.run_state
+    }
+
+    pub(crate) fn root(&self) -> &Arc<StoreRoot> {
+        &self.root
+    }
+}
+
+/// The exported calls, which go to one part each.
+impl Store {
+    /// The store's directory.
+    pub fn path(&self) -> &Path {
+        &self.root.path
+    }
+
+    /// Returns whether the store's filesystem may be stacked on another one, as overlayfs is.
+    pub fn is_stacked(&self) -> bool {
+        // On an error, assume that it is stacked: passthrough then uses a stack depth that works on any filesystem.
+        os::kernel::is_stacked(self.disk.data()).unwrap_or(true)
+    }
+
+    /// The store's persistent identity, and its markers of applied removals.
+    pub fn storage(&self) -> &Arc<StorageFile> {
+        &self.root.storage
+    }
+
+    /// The settings that the store was opened with.
+    pub fn settings(&self) -> &StoreSettings {
+        &self.settings
+    }
+
+    /// Subscribes to the store's future events, with which the mount invalidates the kernel's caches.
+    pub fn subscribe(&self) -> mpsc::Receiver<Event> {
+        self.events.subscribe()
+    }
+
+    /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
+    pub fn probe_file(&self) -> Result<std::fs::File> {
+        let name = format!("probe.{}", self.disk.next_serial());
+        let create = || self.disk.spare().retry(|| self.disk.staging().create_file(&name, 0o600));
+        let file = match create() {
+            // A mount asks for this file before its keeper runs.
+            Err(e) if e.is_full_disk() => {
+                self.capacity().keep();
+                create()?
+            }
+            created => created?,
+        };
+        self.disk.staging().unlink(&name)?;
+        Ok(file)
+    }
+
     /// Checks, before a removal, that everything below a tenant's directory belongs to that tenant.
     ///
     /// A removal of all tenants needs no proof of ownership, and like any removal it deletes only records. For that

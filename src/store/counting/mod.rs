@@ -2,4 +2,5 @@
 
 pub mod counters;
 pub(crate) mod refused_loans;
+pub(crate) mod shared;
 pub(crate) mod traffic;

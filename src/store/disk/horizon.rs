@@ -52,7 +52,7 @@ struct HorizonTimes {
 }
 
 /// The time up to which published values are on the disk, and the state of the syncs that advance it.
-pub(in crate::store) struct Horizon {
+pub(crate) struct Horizon {
     times: Mutex<HorizonTimes>,
     /// The latest creation time of a value that was published. A sync covers it even if the clock is now earlier.
     newest: Mutex<Timespec>,

@@ -68,7 +68,7 @@ impl Applied {
 }
 
 /// The store's directories below `data/`, and the state of their filesystem.
-pub(super) struct Disk {
+pub(crate) struct Disk {
     data: Dir,
     staging: Dir,
     trash: Dir,

@@ -23,7 +23,7 @@ const SMALL: usize = 64;
 const NODES_A_CHANGE: usize = 4;
 
 /// The index behind its lock. Debug builds check the index's invariants on unlock.
-pub(in crate::store) struct Checked {
+pub(crate) struct Checked {
     index: Mutex<Index>,
     /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
     /// reaches the number of nodes.

@@ -76,7 +76,7 @@ pub(in crate::store) struct Edit {
 }
 
 /// The table of the values that are being written, and the timing of the write watch that samples them.
-pub(in crate::store) struct Writes {
+pub(crate) struct Writes {
     written: Mutex<Written>,
     /// Held by a round of the watch from its samples to its decision. A round that another had overtaken would accept outdated
     /// sizes, and the oldest value would then seem to have grown most.

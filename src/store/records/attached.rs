@@ -21,7 +21,7 @@ fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
         && place.is_of(found.storage_key.as_bytes(), file).is_ok_and(|is_there| is_there)
 }
 
-impl Records<'_> {
+impl Records {
     /// Opens the value of a locked key in the attached legacy directory. If the file is gone or
     /// invalid, removes the key from the index and returns `None`.
     pub(super) fn open_attached(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {

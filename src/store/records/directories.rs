@@ -26,13 +26,13 @@ impl Drop for DirectoryHold<'_> {
     }
 }
 
-impl<'a> Records<'a> {
+impl Records {
     /// Keeps the parent directory of a pending node from being removed until the guard is dropped.
-    pub(in crate::store) fn hold_directory(&self, pending: NodeId) -> Result<DirectoryHold<'a>> {
+    pub(in crate::store) fn hold_directory(&self, pending: NodeId) -> Result<DirectoryHold<'_>> {
         let mut index = self.index.lock();
         let directory = index.parent_of(index.get(pending)?);
         index.dir_mut(directory)?.arrivals += 1;
-        Ok(DirectoryHold { index: self.index, directory })
+        Ok(DirectoryHold { index: &self.index, directory })
     }
 
     /// Removes an empty directory if `condition` holds under the index lock. Returns whether it was removed.

@@ -22,36 +22,36 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::index::node::Stamp;
 
-impl Records<'_> {
+impl Records {
     /// Measures how long the opens by file handle take.
     #[cfg(test)]
     pub(in crate::store) fn open_pace(&self) -> &os::Pace {
-        &self.state.pace
+        &self.pace
     }
 
     /// The file handle of an open file or directory; unknown if the daemon cannot open it by handle.
     pub(in crate::store) fn handle_of(&self, file: impl AsFd) -> FileHandle {
-        self.state.handles.of(file)
+        self.handles.of(file)
     }
 
     /// Like [`Records::handle_of`], also on a filesystem whose handles are too long for the index.
     pub(in crate::store) fn long_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
-        self.state.handles.long_of(file)
+        self.handles.long_of(file)
     }
 
     /// Opens records through the mount of the descriptor `on`. `None` if the daemon cannot open them by handle.
     pub(in crate::store) fn handles_through(&self, on: OwnedFd) -> Option<Handles> {
-        self.state.handles.through(on).filter(|handles| handles.of(self.disk.data()).is_known())
+        self.handles.through(on).filter(|handles| handles.of(self.disk.data()).is_known())
     }
 
     /// The attributes of a file, whether or not it has a name. `None` if it is gone.
     pub(super) fn stat_by_handle(&self, handle: FileHandle) -> Result<Option<Attr>> {
-        self.state.handles.stat(handle)
+        self.handles.stat(handle)
     }
 
     /// Opens a regular file for reading, whether or not it has a name. `None` if it is gone.
     pub(in crate::store) fn open_by_long_handle(&self, handle: &[u8]) -> Result<Option<File>> {
-        let file = self.state.handles.open_long(handle)?;
+        let file = self.handles.open_long(handle)?;
         Ok(file.filter(|file| os::stat(file).is_ok_and(|attr| attr.is_file())))
     }
 
@@ -77,10 +77,10 @@ impl Records<'_> {
         id: NodeId,
     ) -> Result<Option<(File, Attr)>> {
         let handle = self.index.lock().linked(id)?.handle;
-        if !handle.is_known() || !self.state.pace.is_quick() {
+        if !handle.is_known() || !self.pace.is_quick() {
             may_wait()?;
         }
-        let found = self.state.pace.of(|| match self.state.handles.open(handle)? {
+        let found = self.pace.of(|| match self.handles.open(handle)? {
             Some(file) => self.validated(file, tenant_epoch, place, id),
             None => Ok(None),
         });
@@ -147,6 +147,6 @@ impl Records<'_> {
         if stamp != Stamp::NONE {
             return Ok(stamp == Stamp::of(attr));
         }
-        Ok(attr.ctime < self.state.stopped_at && handle.is_known() && handle == self.handle_of(file))
+        Ok(attr.ctime < self.stopped_at && handle.is_known() && handle == self.handle_of(file))
     }
 }

@@ -9,7 +9,7 @@ use crate::os::{self, Handles, XattrMode};
 /// The attribute of the data directory that says that a record may have been lent.
 const LENT_XATTR: &str = "user.fencefs.lent";
 
-impl Records<'_> {
+impl Records {
     /// Opens records through a new lending mount.
     pub(crate) fn lending_handles(&self, users: &Users) -> Result<Handles> {
         let why =

@@ -7,7 +7,7 @@ use crate::store::index::loans::Loan;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
 use crate::store::threads::turn::Turn;
 
-impl Records<'_> {
+impl Records {
     /// Asks about up to `most` of the records that were deleted last, and counts those that are held.
     pub(in crate::store) fn probe_deleted(&self, most: usize) {
         self.probe(most, false);

@@ -20,13 +20,13 @@ pub(in crate::store) struct LockedKey<'a> {
     _guard: KeyGuard<'a>,
 }
 
-impl<'a> Records<'a> {
+impl Records {
     /// Locks the key of a linked node, so that neither its name nor its record moves. `None` if the node is
     /// gone.
-    pub(in crate::store) fn lock_key(&self, id: NodeId) -> Result<Option<LockedKey<'a>>> {
+    pub(in crate::store) fn lock_key(&self, id: NodeId) -> Result<Option<LockedKey<'_>>> {
         loop {
             let Ok((tenant_epoch, place)) = self.locate(id) else { return Ok(None) };
-            let lock = self.state.keys.lock_now(&tenant_epoch, &place)?;
+            let lock = self.keys.lock_now(&tenant_epoch, &place)?;
             let index = self.index.lock();
             if index.linked(id).is_err() {
                 return Ok(None);

@@ -10,7 +10,7 @@ use crate::store::index::{Index, NodeId};
 /// copy of their data, so they are not deleted.
 pub(in crate::store) const MAY_BE_DAMAGED: &str = "a write error of the disk may have damaged it";
 
-impl Records<'_> {
+impl Records {
     /// Deletes a value if a write error may have damaged it. The caller must not hold the key's lock.
     pub(in crate::store) fn drop_if_lost(&self, id: NodeId) -> Result<()> {
         may_block("deleting a damaged value")?;

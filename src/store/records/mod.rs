@@ -19,24 +19,26 @@ mod tenant_dirs;
 pub(super) mod tenant_limits;
 pub(super) mod top_mode;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::Shared;
-use super::counters::Counters;
-use super::disk::Disk;
-use super::disk::horizon::Horizon;
-use super::index::check::Checked;
-use super::report::errors::Errors;
-use super::report::events::Events;
-use crate::os::{Dir, Handles, Pace, Timespec};
+use crate::os::{Handles, Pace, Timespec};
+use crate::store::base::BaseParts;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::index::check::Checked;
 use crate::store::mooncake::attached::Attached;
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::root::store_root::StoreRoot;
 use key_locks::{KeyLocks, ShardLocks};
 
 /// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
 const BRIEF_OPEN: Duration = Duration::from_micros(40);
 
-/// The state that only [`Records`] uses.
-pub(super) struct RecordsState {
+/// Opens, places, moves and deletes records.
+pub(crate) struct Records {
     keys: KeyLocks,
     shards: ShardLocks,
     handles: Handles,
@@ -45,50 +47,45 @@ pub(super) struct RecordsState {
     /// The time of the checkpoint. Records that have not changed since then need no validation.
     stopped_at: Timespec,
     attached: Option<Attached>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    events: Arc<Events>,
+    errors: Arc<Errors>,
+    counters: Arc<SharedCounters>,
+    /// Keeps the store locked for as long as a thread can change a record. It is dropped last.
+    _root: Arc<StoreRoot>,
 }
 
-tables!(RecordsState { keys, shards, attached });
+tables!(Records { keys, shards, attached } except { disk, horizon, index, errors, _root });
 
-impl RecordsState {
+impl Records {
     /// `stopped_at` is when the checkpoint was written.
-    pub(super) fn new(data: &Dir, stopped_at: Timespec, attached: Option<Attached>) -> Self {
-        let (handles, pace) = (Handles::on(data), Pace::new(BRIEF_OPEN));
-        RecordsState {
+    pub(super) fn new(base: &BaseParts, stopped_at: Timespec, attached: Option<Attached>) -> Self {
+        Records {
             keys: KeyLocks::default(),
             shards: ShardLocks::default(),
-            handles,
-            pace,
+            handles: Handles::on(base.disk.data()),
+            pace: Pace::new(BRIEF_OPEN),
             stopped_at,
             attached,
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            events: Arc::clone(&base.events),
+            errors: Arc::clone(&base.errors),
+            counters: Arc::clone(&base.counters),
+            _root: Arc::clone(&base.root),
         }
-    }
-}
-
-/// Opens, places, moves and deletes records.
-#[derive(Clone, Copy)]
-pub(crate) struct Records<'a> {
-    state: &'a RecordsState,
-    disk: &'a Disk,
-    horizon: &'a Horizon,
-    index: &'a Checked,
-    events: &'a Events,
-    errors: &'a Errors,
-    counters: &'a Counters,
-}
-
-impl<'a> Records<'a> {
-    pub(super) fn new(state: &'a RecordsState, shared: Shared<'a>) -> Self {
-        let Shared { disk, horizon, index, events, errors, counters, .. } = shared;
-        Records { state, disk, horizon, index, events, errors, counters }
     }
 
     /// The locks of all keys.
-    pub(super) fn key_locks(&self) -> &'a KeyLocks {
-        &self.state.keys
+    pub(super) fn key_locks(&self) -> &KeyLocks {
+        &self.keys
     }
 
     /// The legacy directory that is served in place, if there is one.
-    pub(super) fn attached(&self) -> Option<&'a Attached> {
-        self.state.attached.as_ref()
+    pub(super) fn attached(&self) -> Option<&Attached> {
+        self.attached.as_ref()
     }
 }

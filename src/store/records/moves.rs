@@ -35,7 +35,7 @@ pub(in crate::store) struct Moved {
     pub(in crate::store) synced: Result<()>,
 }
 
-impl Records<'_> {
+impl Records {
     /// Writes the new key into a record's metadata, then renames its file. Does nothing for a directory without a
     /// record. `follows` means that the record is moved as part of a directory rename, which syncs all its records
     /// together later.

@@ -3,12 +3,12 @@
 use std::fs::File;
 
 use super::Records;
+use super::lookup::LockedKey;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::Attr;
 use crate::store::disk::record_file::{RecordLookup, RecordPath, is_obstacle, judge};
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::records::lookup::LockedKey;
 
 /// A value that was opened to be read.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl From<(File, Attr)> for OpenValue {
     }
 }
 
-impl Records<'_> {
+impl Records {
     /// Opens the value of a locked key, from its record or from the attached directory. `None` if it is gone.
     pub(in crate::store) fn open_linked(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
         if self.is_attached(locked.id) {

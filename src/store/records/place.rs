@@ -23,7 +23,7 @@ pub(in crate::store) struct SourceFile<'a> {
     pub(in crate::store) digest: Option<Digest>,
 }
 
-impl Records<'_> {
+impl Records {
     /// Opens the shard directory of a digest, and creates it if it is missing.
     pub(in crate::store) fn ensure_shard(
         &self,
@@ -80,7 +80,7 @@ impl Records<'_> {
         let SourceFile { dir: from, name, inode, digest } = source;
         let canonical = place.digest.to_string();
         let rename_into = |shard: &Dir| from.rename(name, shard, &canonical, RenameHow::Replace);
-        let _shards = self.state.shards.lock(tenant_epoch, [digest.unwrap_or(place.digest), place.digest]);
+        let _shards = self.shards.lock(tenant_epoch, [digest.unwrap_or(place.digest), place.digest]);
         let mut old = shard.stat(&canonical)?;
         if old.is_some() && !known {
             self.displace(tenant_epoch, place, shard)?;
@@ -103,7 +103,7 @@ impl Records<'_> {
     /// Brings the part of its shard that a key's record will enter into the kernel's cache.
     pub(in crate::store) fn read_target(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else { return Ok(()) };
-        let _shard = self.state.shards.lock(tenant_epoch, [place.digest; 2]);
+        let _shard = self.shards.lock(tenant_epoch, [place.digest; 2]);
         shard.stat(place.digest.to_string()).map(drop)
     }
 
@@ -169,7 +169,7 @@ impl Records<'_> {
     pub(super) fn delete_locked(&self, locked: &LockedKey<'_>) -> Result<Applied<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         let digest = place.on_disk(tenant_epoch).digest;
-        let _shard = self.state.shards.lock(tenant_epoch, [digest; 2]);
+        let _shard = self.shards.lock(tenant_epoch, [digest; 2]);
         if let Some(shard) = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest))
             && let Some((attr, _held)) = shard.stat_and_hold(digest.to_string())?
             && self.index.lock().linked(id).is_ok_and(|node| node.stamp == Stamp::of(&attr))

@@ -20,7 +20,7 @@ pub(in crate::store) enum WithoutRoom {
     Leave,
 }
 
-impl Records<'_> {
+impl Records {
     /// Quarantines the record of a key, and marks it with its tenant, since its own metadata may be damaged.
     pub(in crate::store) fn quarantine_key(
         &self,
@@ -81,7 +81,7 @@ impl Records<'_> {
             return Ok(false);
         }
         tenant_epoch.known.take(digest, attr.ino);
-        for counters in [self.counters, &*tenant_epoch.counters] {
+        for counters in [self.counters.get().counters(), &*tenant_epoch.counters] {
             counters.quarantined.fetch_add(1, Ordering::Relaxed);
         }
         Ok(true)

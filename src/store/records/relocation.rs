@@ -10,7 +10,7 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::epoch::relocation::{Route, Surplus};
 use crate::store::index::NodeId;
 
-impl<'a> Records<'a> {
+impl Records {
     /// Moves one record of a renamed directory to its next path. The caller holds the key's lock. A directory rename
     /// runs in one or more steps, called moves. After this call the record is at the path of its new key, unless a
     /// later step has yet to move it.
@@ -65,7 +65,7 @@ impl<'a> Records<'a> {
     }
 
     /// Locks a key whose record's attributes are about to change, and deletes its surplus record.
-    pub(in crate::store) fn lock_key_to_change(&self, id: NodeId) -> Result<Option<LockedKey<'a>>> {
+    pub(in crate::store) fn lock_key_to_change(&self, id: NodeId) -> Result<Option<LockedKey<'_>>> {
         let Some(locked) = self.lock_key(id)? else { return Ok(None) };
         self.delete_surplus(&locked.tenant_epoch, &locked.place)?;
         Ok(Some(locked))
@@ -81,7 +81,7 @@ impl<'a> Records<'a> {
         if self.disk.is_durable() {
             self.disk.data().sync_filesystem()?;
         }
-        let _key = self.state.keys.exclude_directory_renames(tenant_epoch);
+        let _key = self.keys.exclude_directory_renames(tenant_epoch);
         if tenant_epoch.relocation.advanced().as_ref() == Some(&rename) {
             step!("rename.followed");
             self.disk.note_rename(tenant_epoch, &rename)?;

@@ -9,6 +9,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Records;
+use super::lookup::LockedKey;
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::os::Timespec;
@@ -18,7 +19,6 @@ use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
 use crate::store::mooncake::attached::Attached;
 use crate::store::mooncake::entry::{Layout, LegacyFile};
-use crate::store::records::lookup::LockedKey;
 use crate::store::report::errors::Errors;
 
 /// A guard that keeps eviction away from a node while its record or legacy copy is being replaced.
@@ -35,15 +35,15 @@ impl Drop for Transaction<'_> {
     }
 }
 
-impl<'a> Records<'a> {
+impl Records {
     /// Keeps eviction away from a node that is about to be replaced, until the guard is dropped. Does nothing
     /// without an attached legacy directory, since a key can have two copies only if there is one.
-    pub(in crate::store) fn transaction(&self, node: Option<NodeId>) -> Transaction<'a> {
+    pub(in crate::store) fn transaction(&self, node: Option<NodeId>) -> Transaction<'_> {
         let node = node.filter(|_| self.attached().is_some());
         if let Some(node) = node {
             self.index.lock().begin_transaction(node);
         }
-        Transaction { index: self.index, node }
+        Transaction { index: &self.index, node }
     }
 
     /// Deletes a legacy file, unless another file has replaced it since it was found. In the result, `outcome` is `Ok`
@@ -168,9 +168,9 @@ impl<'a> Records<'a> {
     }
 
     /// Begins a batch of evictions on this thread, unless one is already open.
-    pub(in crate::store) fn batch_evictions(&self) -> EvictionBatch<'a> {
+    pub(in crate::store) fn batch_evictions(&self) -> EvictionBatch<'_> {
         let attached = self.attached().filter(|attached| attached.deferred.begin());
-        EvictionBatch(attached.map(|attached| (self.errors, attached)))
+        EvictionBatch(attached.map(|attached| (&*self.errors, attached)))
     }
 
     /// Carries out the deferred deletions of evicted values from legacy buckets (files of many values). Call it

@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::os::Dir;
 use crate::store::epoch::home::TenantEpoch;
 
-impl Records<'_> {
+impl Records {
     /// Opens the directory of a tenant. If another program has deleted the directory, recreates it durably with its
     /// attributes, so that a removal does not keep failing for lack of it.
     pub(in crate::store) fn ensure_tenant_dir(&self, tenant_epoch: &TenantEpoch) -> Result<Dir> {

@@ -14,7 +14,7 @@ use crate::ledger::Pending;
 use crate::scope::{Mode, Scope};
 use crate::store::mooncake::entry::{Rejected, TreeEntry};
 
-impl Removing<'_> {
+impl Removing {
     /// Fails if the attached directory has an entry of unknown ownership, which might belong to `tenant`.
     pub(super) fn prove_attached(&self, tenant: &Tenant) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
@@ -56,7 +56,7 @@ impl Removing<'_> {
             // such values together.
             if found.layout.place().is_some() || self.records.unlink_walked(attached, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
-                self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
+                self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
         };

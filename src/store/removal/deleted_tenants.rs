@@ -22,7 +22,7 @@ pub(crate) enum BaselineOwner {
     Another,
 }
 
-impl Removing<'_> {
+impl Removing {
     /// Drops the ledger's rows of deleted tenants, except those of the latest ones.
     pub(in crate::store) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
         let storage = &self.root.storage;

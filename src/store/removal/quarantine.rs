@@ -41,7 +41,7 @@ fn owner_of_quarantined(file: &File) -> Option<Tenant> {
     record_of(file).map(|record| record.tenant).or_else(noted)
 }
 
-impl Removing<'_> {
+impl Removing {
     fn quarantined(&self) -> Result<Vec<Quarantined>> {
         let mut found = Vec::new();
         for entry in self.disk.quarantine().entries()? {
@@ -69,7 +69,7 @@ impl Removing<'_> {
                     step!("removal.aside");
                     if self.disk.quarantine().unlink(&name).map_err(|e| e.context(&path))? {
                         deleted.fetch_add(1, Ordering::Relaxed);
-                        self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
+                        self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
                     }
                 }
                 None if scope.includes_tenant(&found_in) => self.report_unproven(&path, &found_in),

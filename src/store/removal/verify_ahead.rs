@@ -16,7 +16,7 @@ impl Visitor for Learn<'_> {
     }
 }
 
-impl Removing<'_> {
+impl Removing {
     /// Updates a tenant's evidence from the shards that have changed since they were last listed.
     pub(in crate::store) fn verify_ahead(&self, tenant_epoch: &TenantEpoch) {
         let walkers = self.walkers().at_most(1);

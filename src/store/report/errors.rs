@@ -56,7 +56,7 @@ struct LastError {
 
 /// The errors of background work, for the status.
 #[derive(Default)]
-pub(in crate::store) struct Errors(Mutex<LastErrors>);
+pub(crate) struct Errors(Mutex<LastErrors>);
 
 tables!(Errors { 0 });
 

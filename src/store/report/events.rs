@@ -74,7 +74,7 @@ pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
 
 /// The channels to the mount.
 #[derive(Default)]
-pub(in crate::store) struct Events {
+pub(crate) struct Events {
     subscriber: Mutex<Option<mpsc::Sender<Event>>>,
     feed: Mutex<Option<FeedSink>>,
     /// Whether `feed` is set. While nobody reads the feed, an eviction only loads this flag and takes no lock for

@@ -14,7 +14,7 @@ use crate::sync::Mutex;
 pub(in crate::store) const UNCLEAN_XATTR: &str = "user.fencefs.unclean";
 
 /// How this start recovered the store, and the state of the files that the next start reads.
-pub(in crate::store) struct RunState {
+pub(crate) struct RunState {
     pub(in crate::store) unclean: bool,
     pub(in crate::store) follows_crash: bool,
     pub(in crate::store) ready_at: OnceLock<Instant>,

@@ -23,7 +23,7 @@ fn room_for_write(bytes: u64) -> u64 {
     2 * limits::FULL_DISK_BYTES + 4 * bytes
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
     /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
     /// room for two of the average size, and leaves the rest of the shortage to the keeper.
@@ -289,7 +289,7 @@ impl Capacity<'_> {
             format_size(self.disk.min_free_bytes()),
             format_size(space.available_bytes)
         );
-        let mut logged_at = self.state.min_free_logged_at.lock();
+        let mut logged_at = self.min_free_logged_at.lock();
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             log::warn!("{sentence}");

@@ -29,7 +29,7 @@ use crate::store::index::tenant_entry::TenantEntry;
 /// One refusal frees one part in this many of the stored bytes, like the floor of a full disk.
 const FREED_SHARE: u64 = 20;
 
-impl Capacity<'_> {
+impl Capacity {
     /// Runs a step of a tenant's operation. If a quota of the filesystem refuses it, evicts and retries.
     pub(crate) fn within_filesystem_quota<T>(
         &self,
@@ -44,7 +44,7 @@ impl Capacity<'_> {
         self.note_filesystem_quota();
         may_block("eviction")?;
         // Writers meet the quota together, and the first one's eviction may be enough for all.
-        let _alone = self.state.filesystem_quota.lock();
+        let _alone = self.filesystem_quota.lock();
         done = run();
         for _ in 0..limits::ROOM_TRIES {
             if !is_refused(&done) {
@@ -69,7 +69,7 @@ impl Capacity<'_> {
         let stored = limit.used(&self.index.lock());
         // Room is left for as many writes as there are now, but one runaway writer must not shrink the cache.
         let size = stored.max((stored + self.written_bytes()) / 4 * 3);
-        self.state.learned_sizes.learn(limit.tenant(), size);
+        self.learned_sizes.learn(limit.tenant(), size);
     }
 
     /// Returns whether any write may have to evict for a quota of the filesystem.
@@ -92,7 +92,7 @@ impl Capacity<'_> {
         const REACHED: &str = "a quota of the store's filesystem is reached, so keys are evicted as on a full \
                                disk; set --size or the tenant's quota below that quota to evict ahead of time";
         self.disk.headroom().note_hidden_quota();
-        self.state.filesystem_quota_warning.call_once(|| log::warn!("{REACHED}"));
+        self.filesystem_quota_warning.call_once(|| log::warn!("{REACHED}"));
         self.errors.note_error(REACHED.to_owned());
     }
 

@@ -168,7 +168,7 @@ impl Holdings {
     }
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
     pub(in crate::store) fn holdings(&self, written: &BytesByTenant, space: Option<FsSpace>) -> Holdings {
         self.records.release_closed_loans();

@@ -156,7 +156,7 @@ pub(super) fn percent(size: u64, percent: u8) -> u64 {
     (u128::from(size) * u128::from(percent) / 100) as u64
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::space_with_margin`.
     pub(in crate::store) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
         // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
@@ -167,13 +167,13 @@ impl Capacity<'_> {
         let space = self.disk.space_with_margin(margin)?;
         let kept_free = free_floor(&space).saturating_add(self.disk.min_free_deficit(&space));
         let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
-        let bytes = bytes.min(self.state.learned_sizes.bytes_of(None).unwrap_or(u64::MAX));
+        let bytes = bytes.min(self.learned_sizes.bytes_of(None).unwrap_or(u64::MAX));
         // btrfs has no fixed number of inodes, and reports none.
         let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
-        self.state.most_disk_bytes.store(bytes, Ordering::Relaxed);
+        self.most_disk_bytes.store(bytes, Ordering::Relaxed);
         let kept_inodes = free_inodes_floor(&space) + self.disk.min_free_inodes(&space);
         let keys = keys.saturating_add(free_inodes).saturating_sub(kept_inodes);
-        self.state.most_disk_keys.store(keys, Ordering::Relaxed);
+        self.most_disk_keys.store(keys, Ordering::Relaxed);
         Ok(space)
     }
 
@@ -183,10 +183,10 @@ impl Capacity<'_> {
         let size = match limit {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
             Limit::Quota => Some(self.quota_bytes()),
-            Limit::OwnerQuota(number) => self.state.learned_sizes.bytes_of(Some(number)),
+            Limit::OwnerQuota(number) => self.learned_sizes.bytes_of(Some(number)),
             Limit::MaxKeys => self.settings.quota.max_keys,
-            Limit::DiskBytes => Some(self.state.most_disk_bytes.load(Ordering::Relaxed)),
-            Limit::Inodes => Some(self.state.most_disk_keys.load(Ordering::Relaxed)),
+            Limit::DiskBytes => Some(self.most_disk_bytes.load(Ordering::Relaxed)),
+            Limit::Inodes => Some(self.most_disk_keys.load(Ordering::Relaxed)),
         };
         let size = size.unwrap_or(u64::MAX);
         Level { limit, size, target: size }

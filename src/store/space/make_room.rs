@@ -13,7 +13,7 @@ use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::Place;
 
-impl Capacity<'_> {
+impl Capacity {
     /// Evicts until every limit in `levels` has room for the put, then calls `admit` while the index is still
     /// locked, so that no other writer takes the room.
     pub(super) fn with_levels<T, const N: usize>(
@@ -23,7 +23,7 @@ impl Capacity<'_> {
         adds: Usage,
         admit: impl FnOnce(&mut Index) -> T,
     ) -> Result<T> {
-        let mut queued = Queued::outside(self.index, put, adds);
+        let mut queued = Queued::outside(&self.index, put, adds);
         loop {
             let mut index = self.index.lock();
             let room_under = |level: &Level| self.room(&index, *level, put, adds, queued.place());

@@ -97,7 +97,7 @@ impl Counted {
     }
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Fails if pinning another `more_bytes` of `file` would exceed the bytes that its tenant may pin.
     pub(in crate::store) fn room_to_pin(
         &self,

@@ -12,7 +12,7 @@ use crate::store::index::NodeId;
 use crate::store::index::retentions::Until;
 use crate::store::index::tenant_entry::Usage;
 
-impl Capacity<'_> {
+impl Capacity {
     /// Retains a linked value for at least `seconds`, or ends its retention for 0. The caller holds the key's lock.
     pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
         let changed = match seconds {

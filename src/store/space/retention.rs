@@ -63,15 +63,15 @@ pub(in crate::store) fn until_of(file: &File) -> Result<Option<Until>> {
     Ok(text.and_then(|text| Until::try_from(parse_own(&text)?).ok()).filter(|until| *until > now()))
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Returns whether the store has ever had a retention.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
-        self.state.has_had_retentions.load(Ordering::Relaxed)
+        self.has_had_retentions.load(Ordering::Relaxed)
     }
 
     /// Durably marks the store before its first retention. Without the mark, the next start would ignore them.
     pub(in crate::store) fn note_retentions(&self) -> Result<()> {
-        self.set_mark(MARK_XATTR, &self.state.has_had_retentions)
+        self.set_mark(MARK_XATTR, &self.has_had_retentions)
     }
 
     /// Reads the end of a file's retention. `None` if it has none, or that is over.

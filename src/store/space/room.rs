@@ -58,7 +58,7 @@ pub(super) struct Evicted {
     pub(super) most_left: u64,
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_to_percent(&self, to_percent: u8) -> u64 {
         self.evict_down_to(percent(self.quota_bytes(), to_percent))
@@ -93,7 +93,7 @@ impl Capacity<'_> {
         blocks("eviction");
         let reason = if by == Evictor::Command { Reason::Command } else { level.limit.reason() };
         let _batch = self.records.batch_evictions();
-        let mut victims = Victims::new(*self, level, by);
+        let mut victims = Victims::new(self, level, by);
         let mut keys = 0;
         let end = loop {
             match victims.choose(turn) {

@@ -62,7 +62,7 @@ pub(in crate::store) fn by_tenant<'a>(samples: impl IntoIterator<Item = &'a Writ
     sums
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Makes the write watch sample a published value that is being edited through `file`, until `Writes::forget_edited`.
     pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);

@@ -64,7 +64,7 @@ impl Sizes {
     }
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Applies a mount's settings, and forgets the quota of an earlier mount.
     pub(in crate::store) fn set_mount_sizes(&self, mount: MountSizes) {
         if mount.kept_quota.is_none()
@@ -72,7 +72,7 @@ impl Capacity<'_> {
         {
             log::warn!("cannot forget the quota of an earlier mount, which may return after a crash: {e}");
         }
-        let mut sizes = self.state.sizes.lock();
+        let mut sizes = self.sizes.lock();
         (sizes.quota, sizes.option) = (mount.kept_quota.unwrap_or(mount.size), Some(mount.size));
         sizes.min_free = mount.min_free;
         self.disk.set_min_free_inodes_percent(mount.min_free_inodes_percent);
@@ -84,7 +84,7 @@ impl Capacity<'_> {
     pub(in crate::store) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
         self.follow_disk_size();
         let (bytes, option) = {
-            let sizes = self.state.sizes.lock();
+            let sizes = self.sizes.lock();
             (quota.bytes_of(sizes.disk_bytes), sizes.option)
         };
         self.check_reserves(bytes)?;
@@ -100,7 +100,7 @@ impl Capacity<'_> {
             self.disk.spare().retry(keep)?;
         }
         {
-            let mut sizes = self.state.sizes.lock();
+            let mut sizes = self.sizes.lock();
             sizes.quota = quota;
             self.apply(&sizes);
         }
@@ -111,20 +111,20 @@ impl Capacity<'_> {
 
     /// The quota as it was given, and the size of the filesystem that a share refers to.
     pub(in crate::store) fn quota_setting(&self) -> (DiskAmount, u64) {
-        let sizes = self.state.sizes.lock();
+        let sizes = self.sizes.lock();
         (sizes.quota, sizes.disk_bytes)
     }
 
     /// The quota and the `--size` in the form of the attribute. `None` if the store is not mounted.
     pub(in crate::store) fn mount_quota(&self) -> Option<String> {
-        let sizes = self.state.sizes.lock();
+        let sizes = self.sizes.lock();
         sizes.option.map(|size| format!("{} {size}", sizes.quota))
     }
 
     /// Brings the quota and `--min-free` up to date with the size of the filesystem and with the reserves.
     pub(in crate::store) fn follow_disk_size(&self) {
         let total = self.disk.data().space().map_or(0, |space| space.total_bytes);
-        let mut sizes = self.state.sizes.lock();
+        let mut sizes = self.sizes.lock();
         // The size of a ZFS dataset varies with its pool's use, and each change of the quota restarts the estimates.
         if total > 0 && total.abs_diff(sizes.disk_bytes) > sizes.disk_bytes / 100 {
             sizes.disk_bytes = total;
@@ -138,7 +138,7 @@ impl Capacity<'_> {
             (sizes.quota.bytes_of(sizes.disk_bytes), self.index.lock().reserves_but(None));
         let quota = wanted.max(reserved);
         self.disk.set_min_free_bytes(sizes.min_free.bytes_of(sizes.disk_bytes));
-        if self.state.quota.swap(quota, Ordering::Relaxed) == quota {
+        if self.quota.swap(quota, Ordering::Relaxed) == quota {
             return;
         }
         self.sizing.quota_changed(None);

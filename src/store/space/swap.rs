@@ -3,14 +3,14 @@
 //! A quota and `--max-keys` must be met, so they take what they lack. A short disk may be another program's doing, and
 //! lack any amount. There a publication only takes the place of as much as it adds.
 
+use super::Capacity;
 use super::limit::Limit;
-use super::{Capacity, CapacityState};
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
 
 /// What one publication may still evict from its tenant's reserve, for one limit.
 pub(super) struct Swap<'a> {
-    state: &'a CapacityState,
+    capacity: &'a Capacity,
     tenant: u32,
     limit: Limit,
     /// In the limit's unit.
@@ -19,7 +19,7 @@ pub(super) struct Swap<'a> {
 
 impl<'a> Swap<'a> {
     /// `short` is by how much the limit is exceeded, with the value.
-    pub(super) fn new(state: &'a CapacityState, tenant: u32, limit: Limit, adds: Usage, short: u64) -> Self {
+    pub(super) fn new(capacity: &'a Capacity, tenant: u32, limit: Limit, adds: Usage, short: u64) -> Self {
         let left = match limit {
             _ if limit.of(adds) == 0 => 0,
             // The search within a tenant has covered its reserve already.
@@ -28,14 +28,14 @@ impl<'a> Swap<'a> {
             Limit::Inodes => adds.keys,
             Limit::DiskBytes => {
                 // One block is for what the store's own directories grow.
-                let (mut credits, needs) = (state.swap_credits.lock(), adds.bytes + BLOCK_BYTES);
+                let (mut credits, needs) = (capacity.swap_credits.lock(), adds.bytes + BLOCK_BYTES);
                 // A credit ends with the shortage that it has lessened.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
                 credits.extend((credit > needs).then(|| (tenant, credit - needs)));
                 needs.saturating_sub(credit)
             }
         };
-        Swap { state, tenant, limit, left }
+        Swap { capacity, tenant, limit, left }
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -46,15 +46,15 @@ impl<'a> Swap<'a> {
     pub(super) fn note_evicted(&mut self, bytes: u64) {
         let freed = self.limit.of(Usage { bytes, keys: 1 });
         if self.limit == Limit::DiskBytes && freed > self.left {
-            *self.state.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
+            *self.capacity.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
         }
         self.left = self.left.saturating_sub(freed);
     }
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// Ends the credit of a deleted tenant, whose number another one may get.
     pub(in crate::store) fn forget_tenant(&self, number: u32) {
-        self.state.swap_credits.lock().remove(&number);
+        self.swap_credits.lock().remove(&number);
     }
 }

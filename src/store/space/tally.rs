@@ -100,7 +100,7 @@ pub(super) struct Put {
     pub(super) replaces: Option<NodeId>,
 }
 
-impl Capacity<'_> {
+impl Capacity {
     /// The tally of a quota for `put`, which fits beside `harmless_bytes`.
     pub(super) fn tally(&self, index: &Index, limit: Limit, put: Put, harmless_bytes: u64) -> Tally {
         Tally::of(index, limit, Some(put.tenant))

@@ -75,7 +75,7 @@ impl Evictor {
 
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
 pub(super) struct Victim<'a> {
-    capacity: Capacity<'a>,
+    capacity: &'a Capacity,
     pub(super) id: NodeId,
     bytes: u64,
     is_from_reserve: bool,
@@ -83,7 +83,7 @@ pub(super) struct Victim<'a> {
 
 impl<'a> Victim<'a> {
     fn claim(
-        capacity: Capacity<'a>,
+        capacity: &'a Capacity,
         index: &mut Index,
         id: NodeId,
         is_from_reserve: bool,
@@ -103,13 +103,13 @@ impl Drop for Victim<'_> {
             index.waiting.wake(None);
         }
         drop(index);
-        self.capacity.state.departed.notify_all();
+        self.capacity.departed.notify_all();
     }
 }
 
 /// The victims of one eviction.
 pub(super) struct Victims<'a> {
-    capacity: Capacity<'a>,
+    capacity: &'a Capacity,
     level: Level,
     by: Evictor,
     payers: Vec<u32>,
@@ -137,7 +137,7 @@ enum Choice {
 }
 
 impl<'a> Victims<'a> {
-    pub(super) fn new(capacity: Capacity<'a>, level: Level, by: Evictor) -> Self {
+    pub(super) fn new(capacity: &'a Capacity, level: Level, by: Evictor) -> Self {
         let index = capacity.index.lock();
         let payers = capacity.over_their_share(&index, level);
         let is_bounded = level.limit.is_of_disk() || by == Evictor::Command;
@@ -176,7 +176,7 @@ impl<'a> Victims<'a> {
                     }
                 }
             }
-            let was_woken = Guard::wait_until(&mut index, &capacity.state.departed, deadline);
+            let was_woken = Guard::wait_until(&mut index, &capacity.departed, deadline);
             if !was_woken && turn.is_over() {
                 return Err(End::TurnOver);
             }
@@ -222,7 +222,7 @@ impl<'a> Victims<'a> {
             return Choice::NoVictim(End::MayPass);
         }
         let short = level.limit.used(index).saturating_sub(level.size);
-        let new = || Swap::new(self.capacity.state, put.tenant, level.limit, adds, short);
+        let new = || Swap::new(self.capacity, put.tenant, level.limit, adds, short);
         if !self.swap.get_or_insert_with(new).is_due() {
             return self.choice(index, Search::Nothing, true);
         }
@@ -269,7 +269,7 @@ impl<'a> Victims<'a> {
     }
 }
 
-impl<'a> Capacity<'a> {
+impl Capacity {
     fn end_without_victim(&self, index: &Index, limit: Limit) -> End {
         if self.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
     }
@@ -309,10 +309,10 @@ impl<'a> Capacity<'a> {
     }
 
     /// Claims a key of [`Capacity::choose_surplus`], unless other evictors have taken it or the surplus meanwhile.
-    pub(super) fn claim_surplus(&self, id: NodeId, place: Place) -> Option<Victim<'a>> {
+    pub(super) fn claim_surplus(&self, id: NodeId, place: Place) -> Option<Victim<'_>> {
         let mut index = self.index.lock();
         let is_free = index.linked(id).is_ok() && !index.is_leaving(id) && !index.is_reserved(id.slot());
-        is_free.then(|| Victim::claim(*self, &mut index, id, false, place))
+        is_free.then(|| Victim::claim(self, &mut index, id, false, place))
     }
 
     /// Returns whether a put that `adds` so much must fail for `--max-keys`, since too few keys can be evicted for it.

@@ -24,7 +24,7 @@ pub(super) struct Unfinished {
 
 tables!(Unfinished { evictions });
 
-impl Capacity<'_> {
+impl Capacity {
     /// Brings each limit that is above its high watermark down to the low one, however long that takes.
     pub(in crate::store) fn keep(&self) {
         self.keep_in_turns(Turn::endless());
@@ -33,7 +33,7 @@ impl Capacity<'_> {
     /// One round of background eviction. The tenants' limits share `turn`, and each limit of the store gets another.
     /// Returns whether work is left.
     pub(in crate::store) fn keep_in_turns(&self, turn: Turn) -> bool {
-        let mut unfinished = std::mem::take(&mut *self.state.unfinished.lock());
+        let mut unfinished = std::mem::take(&mut *self.unfinished.lock());
         let has_skipped_tenants = self.keep_tenants(&mut unfinished, turn);
         for limit in [Limit::Quota, Limit::MaxKeys] {
             self.keep_within(limit, 0, &mut unfinished, turn.again());
@@ -41,7 +41,7 @@ impl Capacity<'_> {
         self.keep_disk(&mut unfinished, turn);
         self.disk.spare().refill();
         let is_work_left = has_skipped_tenants || !unfinished.evictions.is_empty();
-        *self.state.unfinished.lock() = unfinished;
+        *self.unfinished.lock() = unfinished;
         is_work_left
     }
 
@@ -65,7 +65,7 @@ impl Capacity<'_> {
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
         let mut limits: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
         let exists = |number| index.tenants.get(number as usize).is_some_and(|tenant| tenant.live);
-        let with_owner_quota = self.state.learned_sizes.keep_current(Instant::now(), exists);
+        let with_owner_quota = self.learned_sizes.keep_current(Instant::now(), exists);
         limits.extend(with_owner_quota.into_iter().map(Limit::OwnerQuota));
         limits
     }

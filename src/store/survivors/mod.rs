@@ -85,6 +85,6 @@ pub(crate) struct Survivors<'a> {
 
 impl<'a> Survivors<'a> {
     pub(super) fn new(store: &'a Store) -> Self {
-        Survivors { state: &store.survivors, store }
+        Survivors { state: &store.survivors_state, store }
     }
 }

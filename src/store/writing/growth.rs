@@ -27,23 +27,22 @@ impl Store {
     ) -> Result<()> {
         let Allocation { mode, offset, length } = range;
         let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
-        let capacity = self.capacity();
         let allocate =
-            || capacity.within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
+            || self.capacity().within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
         if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
             return allocate();
         }
-        if capacity.grant(id, file, offset.saturating_add(length))? {
-            let make_room = || capacity.free_for(tenant, range.adds(&os::stat(file)?));
-            return capacity.allocate_as_room_comes(allocate, make_room);
+        if self.capacity().grant(id, file, offset.saturating_add(length))? {
+            let make_room = || self.capacity().free_for(tenant, range.adds(&os::stat(file)?));
+            return self.capacity().allocate_as_room_comes(allocate, make_room);
         }
-        let _alone = capacity.lock_allocations();
+        let _alone = self.capacity().lock_allocations();
         let make_room = || {
             self.sample_writes();
-            capacity.room_to_allocate(id, &os::stat(file)?, is_edited, range)
+            self.capacity().room_to_allocate(id, &os::stat(file)?, is_edited, range)
         };
         make_room()?;
-        capacity.allocate_as_room_comes(allocate, make_room)
+        self.capacity().allocate_as_room_comes(allocate, make_room)
     }
 
     /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts

@@ -336,15 +336,16 @@ impl Store {
         // discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");
-        let (capacity, tenant) = (self.capacity(), tenant_epoch.number);
-        capacity.make_room_to_stage(Evictor::writer(tenant, replaces))?;
+        let tenant = tenant_epoch.number;
+        self.capacity().make_room_to_stage(Evictor::writer(tenant, replaces))?;
         let (staged_name, file) = match ready() {
             Some(ReadyFile { name, file, .. }) => (name, file),
             None => {
                 let name =
                     format!("{}.{}", Digest::of(&tenant_epoch.tenant, name, kind), self.disk.next_serial());
                 let create = || self.disk.staging().create_file(&name, owner.mode & 0o7777);
-                let file = capacity
+                let file = self
+                    .capacity()
                     .with_room_to_replace(tenant, replaces.is_some(), || self.disk.restoring(create))?;
                 (name, file)
             }

@@ -1,0 +1,45 @@
+//! The way of the store's parts to the store's counters.
+//!
+//! The counters are an exported field of the store, so they cannot have an `Arc` of their own. The parts reach them
+//! through their owner, of which they see nothing else.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock, Weak};
+
+use super::counters::Counters;
+
+/// A value that contains counters.
+pub(crate) trait HasCounters: Send + Sync {
+    fn counters(&self) -> &Counters;
+}
+
+impl HasCounters for Counters {
+    fn counters(&self) -> &Counters {
+        self
+    }
+}
+
+impl Deref for dyn HasCounters {
+    type Target = Counters;
+
+    fn deref(&self) -> &Counters {
+        self.counters()
+    }
+}
+
+/// A weak reference to the store's counters.
+#[derive(Debug, Default)]
+pub(crate) struct SharedCounters(OnceLock<Weak<dyn HasCounters>>);
+
+impl SharedCounters {
+    /// Makes [`SharedCounters::get`] return the counters of `owner`.
+    pub(in crate::store) fn bind(&self, owner: &Arc<impl HasCounters + 'static>) {
+        let owner = Arc::downgrade(owner);
+        self.0.get_or_init(|| owner);
+    }
+
+    /// Returns the counters. Once their owner is gone, it returns new ones that nobody reads.
+    pub(crate) fn get(&self) -> Arc<dyn HasCounters> {
+        self.0.get().and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Counters::default()))
+    }
+}

@@ -1,0 +1,9 @@
+//! The calls of this crate that still go through [`Store`].
+
+use crate::store::Store;
+
+impl Store {
+    pub(crate) fn survivors(&self) -> crate::store::survivors::Survivors<'_> {
+        crate::store::survivors::Survivors::new(self)
+    }
+}
