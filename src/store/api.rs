@@ -21,6 +21,8 @@ use crate::store::index::check::Checked;
 use crate::store::namespace::declared::Declared;
 use crate::store::namespace::misfits::Misfits;
 use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::quotas::size::MountSizes;
 use crate::store::reading::client_threads::ClientThreads;
 use crate::store::reading::hits::PendingHits;
 use crate::store::records::Records;
@@ -34,7 +36,6 @@ use crate::store::report::sizing::Sizing;
 use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
-use crate::store::space::size::MountSizes;
 use crate::store::survivors::SurvivorsState;
 use crate::store::{Event, Outline};
 
@@ -42,6 +43,7 @@ use crate::store::{Event, Outline};
 pub struct Store {
     pub(super) removing: Arc<Removing>,
     pub(super) capacity: Arc<Capacity>,
+    pub(super) quotas: Arc<Quotas>,
     pub(super) records: Arc<Records>,
     pub(super) disk: Arc<Disk>,
     pub(super) horizon: Arc<Horizon>,
@@ -63,7 +65,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { removing, capacity, records, disk, index, writes, errors, sizing } except { horizon, settings, root });
+tables!(Store { removing, capacity, quotas, records, disk, index, writes, errors, sizing } except { horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -112,11 +114,13 @@ impl Store {
         let device = base.disk.data().attr()?.dev;
         // Each room borrows only earlier ones.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
-        let capacity = Arc::new(Capacity::new(&base, &records, opening.quota, opening.disk_bytes)?);
-        let removing = Arc::new(Removing::new(&base, &records, &capacity, pending));
+        let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
+        let capacity = Arc::new(Capacity::new(&base, &records, &quotas)?);
+        let removing = Arc::new(Removing::new(&base, &records, &quotas, &capacity, pending));
         let store = Arc::new(Store {
             removing,
             capacity,
+            quotas,
             records,
             disk: base.disk,
             horizon: base.horizon,
@@ -145,6 +149,10 @@ impl Store {
 impl Store {
     pub(crate) fn records(&self) -> &Arc<Records> {
         &self.records
+    }
+
+    pub(crate) fn quotas(&self) -> &Arc<Quotas> {
+        &self.quotas
     }
 
     pub(crate) fn capacity(&self) -> &Arc<Capacity> {
@@ -350,24 +358,17 @@ impl Store {
 
     /// Applies a mount's `--size` and `--min-free`, and the quota that it has kept.
     pub(crate) fn set_mount_sizes(&self, sizes: MountSizes) {
-        self.capacity().set_mount_sizes(sizes)
+        self.quotas().set_mount_sizes(sizes)
     }
 
     /// The quota as it was given, and the size of the filesystem that a share refers to.
     pub(crate) fn quota_setting(&self) -> (DiskAmount, u64) {
-        self.capacity().quota_setting()
+        self.quotas().quota_setting()
     }
 
     /// How many keys the store has.
     pub(crate) fn key_count(&self) -> u64 {
         self.index.lock().usage.keys
-    }
-
-    /// Sets how many bytes of the backing filesystem the store leaves free for other programs.
-    #[cfg(all(test, feature = "failpoints"))]
-    pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
-        let (size, min_free) = (self.quota_setting().0, DiskAmount::Bytes(bytes));
-        self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free, min_free_inodes_percent: 0 })
     }
 
     /// Checks that there is room for a staged value to grow to `bytes`.
@@ -423,7 +424,7 @@ impl Store {
 
     /// The store's quota in bytes.
     pub fn quota_bytes(&self) -> u64 {
-        self.capacity().quota_bytes()
+        self.quotas().quota_bytes()
     }
 
     /// The most bytes that one value may allocate, which is as much as eviction can free.
@@ -434,7 +435,7 @@ impl Store {
 
     /// Returns whether keys would have to be evicted before another `bytes` can be published.
     pub fn must_evict_for(&self, bytes: u64) -> bool {
-        self.capacity().must_evict_for(bytes)
+        self.quotas().must_evict_for(bytes)
     }
 
     /// Updates usage with the blocks that a published value occupies now.
@@ -473,7 +474,7 @@ impl Store {
     /// Returns the allocated bytes, the number of keys and the quota of one tenant, or of the whole store for
     /// `None`.
     pub fn usage(&self, tenant: Option<&Tenant>) -> (u64, u64, u64) {
-        self.capacity().usage(tenant)
+        self.quotas().usage(tenant)
     }
 
     /// Checks a write to the file of a staged value, and gets a grant for it if its tenant needs one.

@@ -36,10 +36,10 @@ use crate::format::layout;
 use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Dir, SetTime};
+use crate::store::quotas::usage::fits_reserves;
 use crate::store::records::top_mode::top_attr;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::About;
-use crate::store::space::quota::fits_reserves;
 use crate::store::writing::attributes::SetAttr;
 use crate::store::{NodeId, Owner, Store};
 use crate::sync::Mutex;
@@ -174,7 +174,7 @@ impl Store {
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;
         let reserved = self.index.lock().reserves_but(None);
-        check_reserves(file, &changes, reserved, self.capacity().quota_bytes())
+        check_reserves(file, &changes, reserved, self.quotas().quota_bytes())
     }
 
     /// Whether applying the file would change any tenant.

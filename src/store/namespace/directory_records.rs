@@ -37,7 +37,7 @@ impl Store {
         };
         let counted = self.index.lock().counted_bytes(id);
         let reserve = |bytes: u64| {
-            self.capacity().reserve_for_attributes(tenant_epoch.number, bytes.saturating_sub(counted))
+            self.quotas().reserve_for_attributes(tenant_epoch.number, bytes.saturating_sub(counted))
         };
         let file = self.records().record_directory_at(id, &tenant_epoch, &locked.place, reserve)?;
         Ok((locked, file))

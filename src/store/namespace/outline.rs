@@ -162,7 +162,7 @@ impl Store {
         outline.note_removals(self.storage().removals_before_joining().scopes());
         // The baseline is read last, because it rises before the removals go.
         outline.note_baseline(&self.storage().baseline());
-        outline.mount_quota = self.capacity().mount_quota().unwrap_or_else(|| last.mount_quota.clone());
+        outline.mount_quota = self.quotas().mount_quota().unwrap_or_else(|| last.mount_quota.clone());
         let mut room = MOST_DIRECTORIES;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);

@@ -63,7 +63,7 @@ impl Store {
     /// are only logged.
     pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) {
         match self.relocate_in_turn(tenant_epoch, most, turn) {
-            Ok(()) if tenant_epoch.relocation.is_under_way() => self.capacity().wake_keeper(),
+            Ok(()) if tenant_epoch.relocation.is_under_way() => self.quotas().wake_keeper(),
             Ok(()) => {}
             Err(e) => log::info!(
                 "cannot yet move the records of a renamed directory of tenant {}: {e}",

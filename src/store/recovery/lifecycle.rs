@@ -19,7 +19,7 @@ impl Store {
     ) -> Result<()> {
         self.records().resume_lending()?;
         self.load_tenants()?;
-        self.capacity().follow_disk_size();
+        self.quotas().follow_disk_size();
         let (undeleted, open) = self.recover(stop, progress)?;
         self.survivors().adopt_all(open);
         if !has_room {
@@ -35,7 +35,7 @@ impl Store {
         self.run_state.note_ready();
         self.start_disk_check()?;
         self.start_watch()?;
-        self.capacity().wake_keeper();
+        self.quotas().wake_keeper();
         Ok(())
     }
 
@@ -76,7 +76,7 @@ impl Store {
 
     /// Stops the periodic threads: the keeper, the write watch and the check of the disk.
     pub(crate) fn stop_keeper(&self) {
-        self.capacity().keeper_signal().stop();
+        self.quotas().keeper_signal().stop();
         self.writes.stop();
         self.disk.health().signal().stop();
     }

@@ -71,7 +71,7 @@ impl Store {
                 Err(e) => faults.unreadable = Some(e.to_string()),
             }
         }
-        self.capacity().wake_keeper();
+        self.quotas().wake_keeper();
         Ok(by_tenant.into_iter().flat_map(|(tenant, faults)| faults.messages(&tenant)).collect())
     }
 }

@@ -153,7 +153,7 @@ impl Store {
         if ![DISK_FAILED, OPENING].contains(&status.state) {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
         }
-        (status.used_bytes, status.keys, status.quota_bytes) = self.capacity().usage(Some(tenant));
+        (status.used_bytes, status.keys, status.quota_bytes) = self.quotas().usage(Some(tenant));
         status.staged_bytes = self.capacity().written_bytes_of(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
@@ -197,7 +197,7 @@ impl Store {
                 None if has_no_disk => DISK_FAILED,
                 None => state_name(scopes.all()),
             },
-            quota_bytes: self.capacity().quota_bytes(),
+            quota_bytes: self.quotas().quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
             evict: self.settings.policy.as_str(),
@@ -256,7 +256,7 @@ impl Store {
     /// mount is a view, and the whole store otherwise.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
-        let (index, store_quota) = (self.index.lock(), self.capacity().quota_bytes());
+        let (index, store_quota) = (self.index.lock(), self.quotas().quota_bytes());
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
         let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);

@@ -8,10 +8,10 @@
 
 use std::time::Instant;
 
-use super::limit::{Level, Limit};
 use super::tally::{Obstacle, Tally};
 use crate::config::limits;
 use crate::store::index::waiting::{Place, Standing};
+use crate::store::quotas::limit::{Level, Limit};
 
 /// One limit, as a put finds it.
 #[derive(Debug, Clone, Copy)]

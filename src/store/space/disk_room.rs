@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use super::Capacity;
 use super::admission::{DiskRoom, DiskStep};
-use super::limit::Limit;
 use super::relief::RoomFor;
 use super::victims::Evictor;
 use crate::at_once::may_block;
@@ -14,6 +13,7 @@ use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::scope::Scope;
 use crate::store::disk::free_space::{free_floor, nearly_full_bytes};
+use crate::store::quotas::limit::Limit;
 
 /// The least time between two log messages about writes that `--min-free` refused.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,8 +33,8 @@ impl Capacity {
             return Ok(());
         }
         may_block("eviction")?;
-        self.wake_keeper();
-        let Ok(space) = self.sample_disk(0) else { return Ok(()) };
+        self.quotas.wake_keeper();
+        let Ok(space) = self.quotas.sample_disk(0) else { return Ok(()) };
         let usage = self.index.lock().charged();
         let expected =
             (2 * usage.bytes / usage.keys.max(1)).clamp(limits::FULL_DISK_BYTES, free_floor(&space));
@@ -79,8 +79,8 @@ impl Capacity {
         {
             return;
         }
-        self.wake_keeper();
-        let Ok(space) = self.sample_disk(0) else { return };
+        self.quotas.wake_keeper();
+        let Ok(space) = self.quotas.sample_disk(0) else { return };
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + bytes);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
             let lacking = self.lacking_bytes(&space, room_for_write(bytes));
@@ -95,8 +95,8 @@ impl Capacity {
             return Ok(());
         }
         may_block("eviction")?;
-        self.wake_keeper();
-        self.sample_disk(0)?;
+        self.quotas.wake_keeper();
+        self.quotas.sample_disk(0)?;
         for attempt in 0..limits::ROOM_TRIES {
             let has_freed = self.evict_keys(1 << attempt, by) > 0 || self.prune_shards() > 0;
             if !self.disk.is_at_min_free_inodes() {
@@ -109,7 +109,7 @@ impl Capacity {
         let why = "a new file was refused because --min-free-inodes keeps the last inodes of the store's \
                    filesystem free; delete other files there, unpin keys, or lower --min-free-inodes";
         self.errors.note_error(why.to_owned());
-        Err(self.no_space(why))
+        Err(self.quotas.no_space(why))
     }
 
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
@@ -143,10 +143,10 @@ impl Capacity {
 
     /// Samples the disk for an allocation. If room is lacking, it first waits for earlier evictions, which may be enough.
     fn sample_to_allocate(&self, bytes: u64, deadline: Instant) -> Result<FsSpace> {
-        let space = self.sample_disk(bytes)?;
+        let space = self.quotas.sample_disk(bytes)?;
         let is_lacking = space.available_bytes < self.needed_to_allocate(&space, bytes);
         if is_lacking && self.disk.pause_for_coming_bytes(deadline)? {
-            return self.sample_disk(bytes);
+            return self.quotas.sample_disk(bytes);
         }
         Ok(space)
     }
@@ -210,7 +210,7 @@ impl Capacity {
     /// Evicts until `room` bytes are free above the floor, but at most `most` bytes. Returns the number of keys.
     fn evict_from_disk(&self, room: u64, most: u64, purpose: RoomFor, by: Evictor) -> u64 {
         let index = self.index.lock();
-        let level = self.level(&index, Limit::DiskBytes).with_room(&index, room, most);
+        let level = self.quotas.level(&index, Limit::DiskBytes).with_room(&index, room, most);
         drop(index);
         self.evict_to(self.unless_futile(level, purpose), by).keys
     }
@@ -226,7 +226,7 @@ impl Capacity {
             match self.within_filesystem_quota(tenant, &mut run) {
                 Err(e) if e.kind() == Kind::NoSpace => {
                     may_block("eviction")?;
-                    if let Err(e) = self.sample_disk(0) {
+                    if let Err(e) = self.quotas.sample_disk(0) {
                         log::debug!("evicting by an earlier sample of the disk: {e}");
                     }
                     let evicted = self.evict_keys(1 << attempt, Evictor::writer(tenant, None));
@@ -273,7 +273,7 @@ impl Capacity {
     /// The error for a write that the backing filesystem has no room for.
     pub(in crate::store) fn no_disk_space(&self, why: &str) -> Error {
         self.explain_min_free();
-        self.no_space(why)
+        self.quotas.no_space(why)
     }
 
     /// If `--min-free` is set, reports in the status and the log that it made a write fail. ENOSPC alone would mislead,

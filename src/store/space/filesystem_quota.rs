@@ -18,13 +18,13 @@
 
 use super::Capacity;
 use super::admission::End;
-use super::limit::{Level, Limit};
 use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
+use crate::store::quotas::limit::{Level, Limit};
 
 /// One refusal frees one part in this many of the stored bytes, like the floor of a full disk.
 const FREED_SHARE: u64 = 20;
@@ -69,7 +69,7 @@ impl Capacity {
         let stored = limit.used(&self.index.lock());
         // Room is left for as many writes as there are now, but one runaway writer must not shrink the cache.
         let size = stored.max((stored + self.written_bytes()) / 4 * 3);
-        self.learned_sizes.learn(limit.tenant(), size);
+        self.quotas.learned_sizes().learn(limit.tenant(), size);
     }
 
     /// Returns whether any write may have to evict for a quota of the filesystem.

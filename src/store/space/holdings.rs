@@ -24,13 +24,13 @@
 use std::collections::HashMap;
 
 use super::Capacity;
-use super::limit::percent;
 use super::samples::by_tenant;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::store::disk::free_space::{free_floor, room_to_grow};
 use crate::store::index::open_nodes::BytesByTenant;
+use crate::store::quotas::limit::percent;
 use crate::store::report::errors::About;
 
 /// A lack of room, and the tenants that pay for it.
@@ -172,7 +172,7 @@ impl Capacity {
     /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
     pub(in crate::store) fn holdings(&self, written: &BytesByTenant, space: Option<FsSpace>) -> Holdings {
         self.records.release_closed_loans();
-        let (index, quota_bytes) = (self.index.lock(), self.quota_bytes());
+        let (index, quota_bytes) = (self.index.lock(), self.quotas.quota_bytes());
         let unlinked = &index.open_bytes.unlinked;
         let holding = |number: &u32| {
             let tenant = index.tenants.get(*number as usize).filter(|tenant| tenant.live);
@@ -235,7 +235,9 @@ impl Capacity {
     /// Refuses a tenant's new value if deleted files alone cause a shortage that it pays for.
     pub(super) fn refuse_for_deleted_files(&self, number: u32) -> Result<()> {
         let index = self.index.lock();
-        if index.unlinked_bytes <= self.quota_bytes() && !index.open_bytes.unlinked.contains_key(&number) {
+        if index.unlinked_bytes <= self.quotas.quota_bytes()
+            && !index.open_bytes.unlinked.contains_key(&number)
+        {
             return Ok(());
         }
         drop(index);

@@ -2,7 +2,6 @@
 
 use super::Capacity;
 use super::admission::{End, Remedy, Reserve, Room, Sequel, level_to_evict_for, next_step, sequel};
-use super::limit::{Level, Limit};
 use super::queued::Queued;
 use super::relief::RoomFor;
 use super::tally::Put;
@@ -12,6 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::Place;
+use crate::store::quotas::limit::{Level, Limit};
 
 impl Capacity {
     /// Evicts until every limit in `levels` has room for the put, then calls `admit` while the index is still
@@ -52,7 +52,7 @@ impl Capacity {
                 Sequel::LookAgain => {}
                 Sequel::Pass => {
                     levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
-                    self.wake_keeper();
+                    self.quotas.wake_keeper();
                 }
                 Sequel::Sleep if queued.sleep(level.limit, &rooms) => {}
                 Sequel::Refuse if queued.steps_back(level.limit) => {}
@@ -114,7 +114,7 @@ impl Capacity {
     fn no_room_under(&self, level: Level) -> Error {
         const BESIDE: &str = "beside the pinned, reserved and open data that cannot be evicted";
         let Some(number) = level.limit.tenant() else {
-            return self.no_space(&format!("the value does not fit {BESIDE}"));
+            return self.quotas.no_space(&format!("the value does not fit {BESIDE}"));
         };
         let tenant = self.index.lock().tenants[number as usize].home.tenant.clone();
         let why =

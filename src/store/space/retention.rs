@@ -12,8 +12,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Capacity;
-use super::limit::{Level, Limit, percent};
-use super::pins::Counted;
 use super::ttl::parse_own;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -23,6 +21,8 @@ use crate::store::index::expiry::time_between;
 use crate::store::index::retentions::Until;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, NodeId};
+use crate::store::quotas::limit::{Level, Limit, percent};
+use crate::store::quotas::pins::Counted;
 use crate::store::threads::turn::Turn;
 
 /// The attribute of a record that holds the end of its retention, in decimal seconds since 1970.
@@ -113,7 +113,7 @@ impl Capacity {
 
     /// The most bytes that a tenant's pins and retentions may have after a new retention, and its most retained keys.
     fn most_retained(&self, index: &Index, own: &TenantEntry) -> Usage {
-        let smaller = |a, b| self.level(index, a).size.min(self.level(index, b).size);
+        let smaller = |a, b| self.quotas.level(index, a).size.min(self.quotas.level(index, b).size);
         let (size, keys) = (smaller(Limit::Quota, Limit::DiskBytes), smaller(Limit::MaxKeys, Limit::Inodes));
         let most_percent = MOST_PERCENT.min(self.settings.quota.low_percent.saturating_sub(SPARED_PERCENT));
         let number = own.home.number;
@@ -130,7 +130,11 @@ impl Capacity {
             u128::from(keys) * u128::from(size.saturating_sub(reserved)) / u128::from(size.max(1));
         let others_keys = index.retentions.usage(None).keys - index.retentions.usage(Some(number)).keys;
         Usage {
-            bytes: self.most_pinned(index, number, Counted::PinsAndRetentions).min(in_store).min(in_tenant),
+            bytes: self
+                .quotas
+                .most_pinned(index, number, Counted::PinsAndRetentions)
+                .min(in_store)
+                .min(in_tenant),
             keys: percent(unreserved as u64, most_percent).saturating_sub(others_keys) / 2,
         }
     }

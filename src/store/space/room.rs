@@ -40,7 +40,6 @@
 
 use super::Capacity;
 use super::admission::End;
-use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
 use super::victims::{Evictor, Victims};
 use crate::at_once::blocks;
@@ -48,6 +47,7 @@ use crate::config::limits;
 use crate::store::counters::Reason;
 use crate::store::index::NodeId;
 use crate::store::index::waiting::Place;
+use crate::store::quotas::limit::{Level, Limit, percent};
 use crate::store::threads::turn::Turn;
 
 /// The result of [`Capacity::evict_to`].
@@ -61,12 +61,12 @@ pub(super) struct Evicted {
 impl Capacity {
     /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_to_percent(&self, to_percent: u8) -> u64 {
-        self.evict_down_to(percent(self.quota_bytes(), to_percent))
+        self.evict_down_to(percent(self.quotas.quota_bytes(), to_percent))
     }
 
     /// Evicts until at most `bytes` are used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_down_to(&self, bytes: u64) -> u64 {
-        let level = Level { limit: Limit::Quota, size: self.quota_bytes(), target: bytes };
+        let level = Level { limit: Limit::Quota, size: self.quotas.quota_bytes(), target: bytes };
         self.evict_to(level, Evictor::Command).keys
     }
 
@@ -76,7 +76,7 @@ impl Capacity {
         let index = self.index.lock();
         let used = Limit::Inodes.used(&index);
         let target = used.saturating_sub(count as u64);
-        let level = Level { target, ..self.level(&index, Limit::Inodes) };
+        let level = Level { target, ..self.quotas.level(&index, Limit::Inodes) };
         drop(index);
         let level = self.unless_futile(level, RoomFor::Writing);
         let evicted = self.evict_to(level, by);

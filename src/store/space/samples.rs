@@ -73,7 +73,7 @@ impl Capacity {
     /// written.
     pub(in crate::store) fn wake_watch(&self) {
         if self.writes.wake() {
-            self.wake_keeper();
+            self.quotas.wake_keeper();
         }
     }
 
@@ -98,7 +98,7 @@ impl Capacity {
         let edited = staged_by.is_none().then_some(node);
         let index = self.index.lock();
         let counted = |id| index.linked(id).map_or_else(|_| index.unlinked_bytes_of(id), |n| n.blocks * 512);
-        let most_in_place = edited.and_then(|id| index.most_in_place(id, self.quota_bytes()));
+        let most_in_place = edited.and_then(|id| index.most_in_place(id, self.quotas.quota_bytes()));
         let growth = Growth {
             tenant: staged_by.unwrap_or_else(|| index.at(node.slot()).tenant),
             is_edited: edited.is_some(),

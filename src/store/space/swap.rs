@@ -4,9 +4,9 @@
 //! lack any amount. There a publication only takes the place of as much as it adds.
 
 use super::Capacity;
-use super::limit::Limit;
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
+use crate::store::quotas::limit::Limit;
 
 /// What one publication may still evict from its tenant's reserve, for one limit.
 pub(super) struct Swap<'a> {

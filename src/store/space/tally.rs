@@ -4,10 +4,10 @@ use std::cell::LazyCell;
 use std::collections::HashSet;
 
 use super::Capacity;
-use super::limit::Limit;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
+use crate::store::quotas::limit::Limit;
 
 /// Why eviction cannot take some bytes, from the firmest reason to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,12 +112,12 @@ impl Capacity {
         let index = self.index.lock();
         let pinned = |limit| Tally::of(&index, limit, None).pinned;
         if pinned(Limit::Quota) == 0 {
-            return self.quota_bytes();
+            return self.quotas.quota_bytes();
         }
         let live = index.tenants.iter().filter(|tenant| tenant.live);
         let in_reserves =
             live.map(|t| t.reserve_bytes.saturating_sub(pinned(Limit::TenantQuota(t.home.number))));
-        in_reserves.fold(self.quota_bytes().saturating_sub(pinned(Limit::Quota)), u64::max)
+        in_reserves.fold(self.quotas.quota_bytes().saturating_sub(pinned(Limit::Quota)), u64::max)
     }
 
     /// The bytes under a quota that eviction cannot take for `put`, because of `obstacle` or a firmer one.

@@ -11,7 +11,6 @@ use std::time::Instant;
 
 use super::Capacity;
 use super::admission::{End, lacking};
-use super::limit::{Level, Limit};
 use super::swap::Swap;
 use super::tally::Put;
 use crate::at_once::may_block;
@@ -21,6 +20,7 @@ use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::{Exclusions, Search};
 use crate::store::index::waiting::Place;
 use crate::store::index::{Index, NodeId};
+use crate::store::quotas::limit::{Level, Limit};
 use crate::store::threads::turn::Turn;
 
 /// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
@@ -415,7 +415,7 @@ impl Capacity {
             let open = if level.limit.is_of_disk() { index.open_bytes.of(tenant.home.number) } else { 0 };
             return (tenant.charged_bytes() + open).saturating_sub(quota);
         }
-        let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quota_bytes().max(1));
+        let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quotas.quota_bytes().max(1));
         let share = u64::try_from(share).unwrap_or(u64::MAX).max(LEAST_SHARE_OF_KEYS.min(level.size / 4));
         index.empty_keys(tenant).saturating_sub(share)
     }

@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use super::Capacity;
 use super::admission::End;
-use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
 use super::victims::Evictor;
 use crate::store::disk::free_space::room_to_grow;
+use crate::store::quotas::limit::{Level, Limit, percent};
 use crate::store::threads::turn::Turn;
 
 /// What the keeper's next round goes on with.
@@ -65,14 +65,15 @@ impl Capacity {
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
         let mut limits: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
         let exists = |number| index.tenants.get(number as usize).is_some_and(|tenant| tenant.live);
-        let with_owner_quota = self.learned_sizes.keep_current(Instant::now(), exists);
+        let with_owner_quota = self.quotas.learned_sizes().keep_current(Instant::now(), exists);
         limits.extend(with_owner_quota.into_iter().map(Limit::OwnerQuota));
         limits
     }
 
     fn keep_disk(&self, unfinished: &mut Unfinished, turn: Turn) {
         let stored = Limit::DiskBytes.stored(&self.index.lock());
-        let Ok(space) = self.sample_disk(stored - percent(stored, self.settings.quota.high_percent)) else {
+        let Ok(space) = self.quotas.sample_disk(stored - percent(stored, self.settings.quota.high_percent))
+        else {
             unfinished.evictions.retain(|limit, _| !limit.is_of_disk());
             return;
         };
@@ -93,9 +94,9 @@ impl Capacity {
     fn keep_within(&self, limit: Limit, ahead: u64, unfinished: &mut Unfinished, turn: Turn) -> u64 {
         let left = unfinished.evictions.remove(&limit);
         let index = self.index.lock();
-        let size = self.level(&index, limit).size.saturating_sub(ahead);
+        let size = self.quotas.level(&index, limit).size.saturating_sub(ahead);
         let mut level = Level { limit, size, target: percent(size, self.settings.quota.low_percent) };
-        if limit.stored(&index) <= self.high_watermark(&index, level) {
+        if limit.stored(&index) <= self.quotas.high_watermark(&index, level) {
             let Some(left) = left else { return 0 };
             level.target = level.target.max(limit.used(&index).saturating_sub(left));
         }

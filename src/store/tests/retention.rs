@@ -202,7 +202,7 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     }
     assert_eq!(bench.set_pinned(plain, true).unwrap_err().kind(), Kind::TenantQuota);
     let id = put_pinned(&bench, own, b"k", &VALUE.repeat(15), user).unwrap();
-    let grows_to = |kib| bench.capacity().room_to_stay_pinned(id, user.uid, kib * KIB).is_ok();
+    let grows_to = |kib| bench.quotas().room_to_stay_pinned(id, user.uid, kib * KIB).is_ok();
     assert_eq!([1024, 1028].map(grows_to), [true, false]);
     // Turning a retention into a pin is no way around the limit.
     put_pinned(&bench, own, b"l", &VALUE[..4096], user).unwrap();

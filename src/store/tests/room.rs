@@ -538,11 +538,12 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
 fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let bench = of_size(100);
     let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
-    let needs = crate::store::space::quota::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
+    let needs =
+        crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
     let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().hold();
     let (store, other) = (Arc::clone(&bench), std::sync::Mutex::new(Some(other)));
     let end_other =
-        move || other.lock().unwrap().take().into_iter().for_each(|it| store.capacity().release(it));
+        move || other.lock().unwrap().take().into_iter().for_each(|it| store.quotas().release(it));
     fail::cfg_callback("reserve.pause", end_other).unwrap();
     put(&bench, b"k", &VALUE).unwrap();
     fail::remove("reserve.pause");

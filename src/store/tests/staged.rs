@@ -23,7 +23,7 @@ fn a_publication_that_must_fail_is_not_deferred() {
     let [mut whole, mut torn, mut removed] = [b"a.tmp", b"b.tmp", b"c.tmp"]
         .map(|name| stage(&bench, default_dir(&bench), name, b"value").unwrap());
     let attr = os::stat(&**whole.file()).unwrap();
-    bench.capacity().sample_disk(0).unwrap();
+    bench.quotas().sample_disk(0).unwrap();
     assert!(bench.hold_room(&mut whole, &attr).unwrap());
     torn.doom(&Error::new(Kind::NoSpace, "a write failed"));
     assert!(!bench.hold_room(&mut torn, &attr).unwrap());

@@ -42,7 +42,7 @@ fn an_eviction_ends_when_the_quota_is_raised() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 16);
     assert!(bench.capacity().keep_in_turns(shortest()));
-    bench.capacity().set_quota(DiskAmount::Bytes(2048 * KIB)).unwrap();
+    bench.quotas().set_quota(DiskAmount::Bytes(2048 * KIB)).unwrap();
     assert!(!bench.capacity().keep_in_turns(shortest()));
     assert_eq!(names(&bench).len(), 15);
 }

@@ -86,11 +86,11 @@ fn a_failed_disk_defers_no_publication_so_that_the_close_reports_the_error() {
     let bench = &bench.0;
     let [mut before, mut after] =
         [b"a.tmp", b"b.tmp"].map(|name| stage(bench, default_dir(bench), name, b"value").unwrap());
-    bench.capacity().sample_disk(0).unwrap();
+    bench.quotas().sample_disk(0).unwrap();
     let attr = crate::os::stat(&**before.file()).unwrap();
     assert!(bench.hold_room(&mut before, &attr).unwrap());
     failing("syncfs", || bench.sync_names()).unwrap_err();
-    bench.capacity().sample_disk(0).unwrap();
+    bench.quotas().sample_disk(0).unwrap();
     assert!(!bench.hold_room(&mut after, &attr).unwrap());
     assert_eq!(bench.publish(&mut after, false).unwrap_err().errno(), libc::EIO);
 }

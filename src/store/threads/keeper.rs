@@ -17,9 +17,9 @@ use crate::store::Store;
 impl Store {
     /// Starts the keeper's thread, which ends when the store is closed.
     pub(crate) fn start_keeper(self: &Arc<Self>) -> Result<()> {
-        self.capacity().warn_of_small_disk();
-        self.capacity().warn_of_small_quota();
-        let (store, signal) = (Arc::downgrade(self), Arc::clone(self.capacity().keeper_signal()));
+        self.quotas().warn_of_small_disk();
+        self.quotas().warn_of_small_quota();
+        let (store, signal) = (Arc::downgrade(self), Arc::clone(self.quotas().keeper_signal()));
         let run = move || {
             let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
             let mut memory = MemoryWatch::default();
@@ -41,7 +41,7 @@ impl Store {
                 next_round = next_round.min(store.capacity().recount_due(Turn::begin()));
                 let mut is_work_left = false;
                 if Instant::now() >= directories_due {
-                    store.capacity().follow_disk_size();
+                    store.quotas().follow_disk_size();
                     store.retry_misfits();
                     memory.look(&store);
                     is_work_left = store.capacity().reclaim_directories(Turn::begin());
@@ -68,7 +68,7 @@ impl Store {
     #[cfg(feature = "failpoints")]
     pub(crate) fn hasten_keeper(&self) {
         self.disk.drop_ready_files(true);
-        self.capacity().wake_keeper();
+        self.quotas().wake_keeper();
     }
 
     /// Periodically starts a thread that proves the ownership of idle tenants' records, so that their next removal is quick.

@@ -9,8 +9,8 @@ use crate::key::RecordKind;
 use crate::os::{self, XattrMode};
 use crate::store::Store;
 use crate::store::index::NodeId;
+use crate::store::quotas::reservation::{Reservation, SpaceRequest};
 use crate::store::space::growth::Allocation;
-use crate::store::space::quota::{Reservation, SpaceRequest};
 
 impl Store {
     /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of

@@ -16,8 +16,8 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::open_writes::StagedState;
+use crate::store::quotas::reservation::HeldRoom;
 use crate::store::space::growth::Allocation;
-use crate::store::space::quota::HeldRoom;
 use crate::store::space::victims::Evictor;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,7 +207,7 @@ impl Staged {
     /// Releases the room that was held for the value, if any.
     pub(super) fn release_room(&mut self) {
         if let Some(room) = self.room.take() {
-            self.store.capacity().release(room);
+            self.store.quotas().release(room);
         }
     }
 

@@ -103,7 +103,7 @@ impl Store {
         // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average
         // usage.
         let quota = &self.settings.quota;
-        let store_bytes = self.capacity().quota_bytes() / 200
+        let store_bytes = self.quotas().quota_bytes() / 200
             * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
         Some(Access {
             digest: digest.low(),
@@ -117,7 +117,7 @@ impl Store {
 
     /// The estimates of the store and its tenants; or of one tenant alone.
     pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
-        let (index, store_quota) = (self.index.lock(), self.capacity().quota_bytes());
+        let (index, store_quota) = (self.index.lock(), self.quotas().quota_bytes());
         let estimator = self.sizing.0.lock();
         let mut report =
             SizingReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };

@@ -11,7 +11,7 @@ use crate::at_once::briefly;
 use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::grants::BLOCK_BYTES;
-use crate::store::space::quota::SpaceRequest;
+use crate::store::quotas::reservation::SpaceRequest;
 use crate::store::tests::tenant;
 
 /// The later puts of one step. They end when this is dropped.
@@ -47,7 +47,7 @@ impl Drop for LaterPuts {
 /// The room under both the store's quota and the tenant's. `None` if one of them is exceeded.
 fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
     let index = store.index.lock();
-    let in_store = store.capacity().quota_bytes().checked_sub(index.promised().bytes)?;
+    let in_store = store.quotas().quota_bytes().checked_sub(index.promised().bytes)?;
     let quota = index.tenants[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
     let in_tenant = quota.checked_sub(index.promised_to(tenant_epoch.number))?;
     Some(in_store.min(in_tenant))

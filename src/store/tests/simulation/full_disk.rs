@@ -24,7 +24,7 @@ fn a_create_evicts_nothing_if_that_could_make_no_room_for_its_first_block() {
         }
         store.sync_names().unwrap();
         disk.fill();
-        assert_eq!(store.capacity().sample_disk(0).unwrap().available_bytes, 0);
+        assert_eq!(store.quotas().sample_disk(0).unwrap().available_bytes, 0);
         stage(&store, default_dir(&store), b"new", b"").unwrap();
         assert_eq!(store.counters.evicted_keys() > 0, evicts, "{keys} keys");
     }

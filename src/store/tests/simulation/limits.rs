@@ -96,7 +96,7 @@ impl World<'_> {
         }
         // Make the store sample the disk's free space now, as the write watch of a real daemon would within
         // milliseconds.
-        store.capacity().sample_disk(0).unwrap();
+        store.quotas().sample_disk(0).unwrap();
     }
 
     /// The size of the binding limit, and what the store uses of it.

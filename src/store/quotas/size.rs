@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use super::Capacity;
+use super::Quotas;
 use crate::config::{DiskAmount, format_size, parse_disk_amount};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
@@ -36,7 +36,7 @@ impl MountSizes {
         MountSizes { kept_quota: read(), ..self }
     }
 
-    /// Adds the quota in a text of [`Capacity::mount_quota`], unless one is kept already.
+    /// Adds the quota in a text of [`Quotas::mount_quota`], unless one is kept already.
     pub(crate) fn or_as_in(self, text: &str) -> MountSizes {
         let quota = self.quota_in(text).filter(|quota| *quota != self.size);
         MountSizes { kept_quota: self.kept_quota.or(quota), ..self }
@@ -64,7 +64,7 @@ impl Sizes {
     }
 }
 
-impl Capacity {
+impl Quotas {
     /// Applies a mount's settings, and forgets the quota of an earlier mount.
     pub(in crate::store) fn set_mount_sizes(&self, mount: MountSizes) {
         if mount.kept_quota.is_none()
@@ -152,5 +152,12 @@ impl Capacity {
             log::warn!("{message}");
             self.errors.note_error(message);
         }
+    }
+
+    /// Sets how many bytes of the backing filesystem the store leaves free for other programs.
+    #[cfg(all(test, feature = "failpoints"))]
+    pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
+        let (size, min_free) = (self.quota_setting().0, DiskAmount::Bytes(bytes));
+        self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free, min_free_inodes_percent: 0 })
     }
 }

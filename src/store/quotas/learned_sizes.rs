@@ -10,21 +10,21 @@ const KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// Each size and its end, by tenant number. `None` stands for the whole store.
 #[derive(Default)]
-pub(super) struct LearnedSizes(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
+pub(in crate::store) struct LearnedSizes(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
 
 tables!(LearnedSizes { 0 });
 
 impl LearnedSizes {
-    pub(super) fn learn(&self, tenant: Option<u32>, bytes: u64) {
+    pub(in crate::store) fn learn(&self, tenant: Option<u32>, bytes: u64) {
         self.0.lock().insert(tenant, (bytes, Instant::now() + KEPT_FOR));
     }
 
-    pub(super) fn bytes_of(&self, tenant: Option<u32>) -> Option<u64> {
+    pub(in crate::store) fn bytes_of(&self, tenant: Option<u32>) -> Option<u64> {
         self.0.lock().get(&tenant).map(|(bytes, _)| *bytes)
     }
 
     /// Forgets the sizes that are over, and those of deleted tenants. Returns the tenants that still have one.
-    pub(super) fn keep_current(&self, now: Instant, exists: impl Fn(u32) -> bool) -> Vec<u32> {
+    pub(in crate::store) fn keep_current(&self, now: Instant, exists: impl Fn(u32) -> bool) -> Vec<u32> {
         let mut sizes = self.0.lock();
         sizes.retain(|tenant, (_, end)| now < *end && tenant.is_none_or(&exists));
         sizes.keys().flatten().copied().collect()

@@ -17,7 +17,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Capacity;
+use super::Quotas;
 use crate::error::Result;
 use crate::os::FsSpace;
 use crate::store::counters::Reason;
@@ -31,7 +31,7 @@ pub(super) const HELD_SHARE: u64 = 16;
 
 /// Something that the store can run out of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Limit {
+pub(in crate::store) enum Limit {
     /// The quota of the tenant with this number.
     TenantQuota(u32),
     Quota,
@@ -44,23 +44,23 @@ pub(super) enum Limit {
 }
 
 impl Limit {
-    pub(super) fn counts_keys(self) -> bool {
+    pub(in crate::store) fn counts_keys(self) -> bool {
         matches!(self, Limit::MaxKeys | Limit::Inodes)
     }
 
     /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the limit is
     /// set below the disk's real capacity, by the size of the floor.
-    pub(super) fn is_of_disk(self) -> bool {
+    pub(in crate::store) fn is_of_disk(self) -> bool {
         matches!(self, Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_))
     }
 
-    pub(super) fn tenant(self) -> Option<u32> {
+    pub(in crate::store) fn tenant(self) -> Option<u32> {
         if let Limit::TenantQuota(number) | Limit::OwnerQuota(number) = self { Some(number) } else { None }
     }
 
     /// The account in which room under this limit is set aside for waiting puts. The disk's room cannot be set aside,
     /// since any write takes it.
-    pub(super) fn account(self) -> Option<Account> {
+    pub(in crate::store) fn account(self) -> Option<Account> {
         match self {
             Limit::TenantQuota(number) => Some(Account::Tenant(number)),
             Limit::Quota => Some(Account::StoreBytes),
@@ -70,11 +70,11 @@ impl Limit {
     }
 
     /// What the waiting puts mean for the put at `place`, while `used` of this limit is in use.
-    pub(super) fn standing(self, index: &Index, place: Place, used: u64) -> Standing {
+    pub(in crate::store) fn standing(self, index: &Index, place: Place, used: u64) -> Standing {
         self.account().map(|account| index.waiting.standing(place, account, used)).unwrap_or_default()
     }
 
-    pub(super) fn reason(self) -> Reason {
+    pub(in crate::store) fn reason(self) -> Reason {
         match self {
             Limit::TenantQuota(_) => Reason::TenantQuota,
             Limit::Quota | Limit::MaxKeys => Reason::Quota,
@@ -83,12 +83,12 @@ impl Limit {
     }
 
     /// Picks from `usage` the number that this limit restricts: keys or bytes.
-    pub(super) fn of(self, usage: Usage) -> u64 {
+    pub(in crate::store) fn of(self, usage: Usage) -> u64 {
         if self.counts_keys() { usage.keys } else { usage.bytes }
     }
 
     /// How much of the limit the published records use.
-    pub(super) fn stored(self, index: &Index) -> u64 {
+    pub(in crate::store) fn stored(self, index: &Index) -> u64 {
         match self {
             Limit::TenantQuota(number) | Limit::OwnerQuota(number) => {
                 index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
@@ -102,7 +102,7 @@ impl Limit {
 
     /// [`Limit::stored`] plus reservations and grants. The disk's limits leave those out, because the disk's free space
     /// already accounts for the values being written.
-    pub(super) fn used(self, index: &Index) -> u64 {
+    pub(in crate::store) fn used(self, index: &Index) -> u64 {
         match self {
             Limit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
                 index.promised_to(number)
@@ -113,7 +113,7 @@ impl Limit {
     }
 
     /// How much of a quota or of `--max-keys` is reserved by publications that are under way.
-    pub(super) fn reserved(self, index: &Index) -> u64 {
+    pub(in crate::store) fn reserved(self, index: &Index) -> u64 {
         match self.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
             None => self.of(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
@@ -121,27 +121,27 @@ impl Limit {
     }
 
     /// How much of a quota is granted to open files, beyond what they have stored.
-    pub(super) fn granted(self, index: &Index) -> u64 {
+    pub(in crate::store) fn granted(self, index: &Index) -> u64 {
         self.used(index).saturating_sub(self.stored(index) + self.reserved(index))
     }
 }
 
 /// A goal for eviction: a limit, its current size, and the usage (`target`) down to which to evict.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Level {
-    pub(super) limit: Limit,
-    pub(super) size: u64,
-    pub(super) target: u64,
+pub(in crate::store) struct Level {
+    pub(in crate::store) limit: Limit,
+    pub(in crate::store) size: u64,
+    pub(in crate::store) target: u64,
 }
 
 impl Level {
-    pub(super) fn lacking(&self, index: &Index) -> u64 {
+    pub(in crate::store) fn lacking(&self, index: &Index) -> u64 {
         self.limit.used(index).saturating_sub(self.target)
     }
 
     /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
     /// be evicted now. The keeper evicts any remainder later.
-    pub(super) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
+    pub(in crate::store) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
         let used = self.limit.used(index);
         let target = self.size.saturating_sub(room);
         // A new value counts twice until its reservation ends, so reservations do not show that a quota is exceeded.
@@ -152,11 +152,11 @@ impl Level {
     }
 }
 
-pub(super) fn percent(size: u64, percent: u8) -> u64 {
+pub(in crate::store) fn percent(size: u64, percent: u8) -> u64 {
     (u128::from(size) * u128::from(percent) / 100) as u64
 }
 
-impl Capacity {
+impl Quotas {
     /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::space_with_margin`.
     pub(in crate::store) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
         // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
@@ -179,7 +179,7 @@ impl Capacity {
 
     /// Returns a limit's current size, with the eviction target set to that size. A limit that is not set has the size
     /// `u64::MAX`.
-    pub(super) fn level(&self, index: &Index, limit: Limit) -> Level {
+    pub(in crate::store) fn level(&self, index: &Index, limit: Limit) -> Level {
         let size = match limit {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
             Limit::Quota => Some(self.quota_bytes()),
@@ -193,14 +193,14 @@ impl Capacity {
     }
 
     /// Every limit that applies to a tenant's keys, starting with the tenant's own quota.
-    pub(super) fn levels(&self, index: &Index, tenant: u32) -> [Level; 5] {
+    pub(in crate::store) fn levels(&self, index: &Index, tenant: u32) -> [Level; 5] {
         [Limit::TenantQuota(tenant), Limit::Quota, Limit::MaxKeys, Limit::DiskBytes, Limit::Inodes]
             .map(|limit| self.level(index, limit))
     }
 
     /// The usage above which the keeper starts to evict for a limit. For a tenant that never evicts, this is its whole
     /// quota.
-    pub(super) fn high_watermark(&self, index: &Index, level: Level) -> u64 {
+    pub(in crate::store) fn high_watermark(&self, index: &Index, level: Level) -> u64 {
         let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
         let kept =
             tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });

@@ -73,7 +73,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use super::Capacity;
+use super::Quotas;
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
 use crate::os;
@@ -97,7 +97,7 @@ impl Counted {
     }
 }
 
-impl Capacity {
+impl Quotas {
     /// Fails if pinning another `more_bytes` of `file` would exceed the bytes that its tenant may pin.
     pub(in crate::store) fn room_to_pin(
         &self,
@@ -141,7 +141,7 @@ impl Capacity {
 
     /// The limit on a tenant's pins: half of what other tenants' pins leave of the store's quota, or nine tenths if it is the
     /// only tenant.
-    pub(super) fn most_pinned(&self, index: &Index, number: u32, counted: Counted) -> u64 {
+    pub(in crate::store) fn most_pinned(&self, index: &Index, number: u32, counted: Counted) -> u64 {
         let is_other = |t: &TenantEntry| {
             t.live
                 && t.home.number != number

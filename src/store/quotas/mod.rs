@@ -1,0 +1,94 @@
+//! `Quotas` owns the store's limits, and the signal that wakes the keeper. It compares the usage with each limit.
+//!
+//! It may call `Records`.
+
+mod learned_sizes;
+pub(super) mod limit;
+pub(super) mod pins;
+pub(super) mod reservation;
+pub(super) mod size;
+pub(super) mod usage;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::config::{DiskAmount, StoreSettings};
+use crate::error::{Error, Kind};
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::index::check::Checked;
+use crate::store::open_writes::Writes;
+use crate::store::records::Records;
+use crate::store::report::errors::Errors;
+use crate::store::report::sizing::Sizing;
+use crate::store::threads::worker::WakeSignal;
+use crate::sync::Mutex;
+
+/// Knows every limit of the store, and how much of it is used.
+pub(crate) struct Quotas {
+    /// The quota in bytes, as `sizes` and the reserves give it.
+    quota: AtomicU64,
+    sizes: Mutex<size::Sizes>,
+    /// How many bytes and keys the store can hold on its disk in total, as of the last free-space check.
+    most_disk_bytes: AtomicU64,
+    most_disk_keys: AtomicU64,
+    learned_sizes: learned_sizes::LearnedSizes,
+    keeper: Arc<WakeSignal>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    errors: Arc<Errors>,
+    sizing: Arc<Sizing>,
+    settings: Arc<StoreSettings>,
+}
+
+tables!(Quotas { learned_sizes } except { sizes, records, disk, index, writes, errors, sizing, settings });
+
+impl Quotas {
+    pub(super) fn new(base: &BaseParts, records: &Arc<Records>, quota: DiskAmount, disk_bytes: u64) -> Self {
+        Quotas {
+            quota: AtomicU64::new(quota.bytes_of(disk_bytes)),
+            sizes: Mutex::new(size::Sizes::new(quota, disk_bytes)),
+            most_disk_bytes: AtomicU64::new(u64::MAX),
+            most_disk_keys: AtomicU64::new(u64::MAX),
+            learned_sizes: learned_sizes::LearnedSizes::default(),
+            keeper: Arc::default(),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            errors: Arc::clone(&base.errors),
+            sizing: Arc::clone(&base.sizing),
+            settings: Arc::clone(&base.settings),
+        }
+    }
+
+    /// The store's quota.
+    pub(super) fn quota_bytes(&self) -> u64 {
+        self.quota.load(Ordering::Relaxed)
+    }
+
+    /// Builds an ENOSPC error whose message has the reason `why` and the store's usage.
+    pub(super) fn no_space(&self, why: &str) -> Error {
+        Error::new(
+            Kind::NoSpace,
+            format!("{why} ({} of {} bytes used)", self.index.lock().usage.bytes, self.quota_bytes()),
+        )
+    }
+
+    /// The signal that the keeper waits on between its rounds.
+    pub(super) fn keeper_signal(&self) -> &Arc<WakeSignal> {
+        &self.keeper
+    }
+
+    /// Starts the keeper's next round now.
+    pub(super) fn wake_keeper(&self) {
+        self.keeper.wake();
+    }
+
+    /// The sizes that the store keeps to since a quota of its filesystem has refused a write.
+    pub(in crate::store) fn learned_sizes(&self) -> &learned_sizes::LearnedSizes {
+        &self.learned_sizes
+    }
+}

@@ -1,0 +1,106 @@
+//! Bytes and keys that count under the limits before a record has them.
+
+use super::Quotas;
+use crate::error::{Error, Kind, Result};
+use crate::store::index::Index;
+use crate::store::index::check::Checked;
+use crate::store::index::tenant_entry::Usage;
+
+/// What a publication adds.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct SpaceRequest {
+    /// Allocated bytes.
+    pub(in crate::store) bytes: u64,
+    /// Whether the publication counts as a key: true for a value or symlink, false for a directory.
+    pub(in crate::store) key: bool,
+    /// Whether the bytes are a value's content. If so, the publication is refused on a full disk, where some of the
+    /// writes may have failed unnoticed.
+    pub(in crate::store) is_content: bool,
+}
+
+/// Space promised to one publication. Dropping it releases the space, so keep it until the index counts the value.
+pub(in crate::store) struct Reservation<'a> {
+    lock: &'a Checked,
+    tenant: u32,
+    bytes: u64,
+    keys: u64,
+}
+
+impl<'a> Reservation<'a> {
+    /// Adds a reservation to the index's totals. The caller must have checked the quotas, and kept `index` locked since
+    /// that check.
+    pub(in crate::store) fn new(
+        lock: &'a Checked,
+        index: &mut Index,
+        tenant: u32,
+        Usage { bytes, keys }: Usage,
+    ) -> Self {
+        index.reserved_bytes += bytes;
+        index.reserved_keys += keys;
+        index.tenants[tenant as usize].reserved_bytes += bytes;
+        Reservation { lock, tenant, bytes, keys }
+    }
+
+    /// Keeps the room reserved until [`HeldRoom::end`].
+    pub(in crate::store) fn hold(self) -> HeldRoom {
+        let reservation = std::mem::ManuallyDrop::new(self);
+        HeldRoom { tenant: reservation.tenant, bytes: reservation.bytes, keys: reservation.keys }
+    }
+}
+
+/// A reservation that a staged value keeps until the index counts the value.
+#[derive(Debug)]
+#[must_use]
+pub(in crate::store) struct HeldRoom {
+    tenant: u32,
+    bytes: u64,
+    keys: u64,
+}
+
+impl HeldRoom {
+    pub(in crate::store) fn covers(&self, needs: SpaceRequest) -> bool {
+        needs.bytes <= self.bytes
+    }
+
+    /// Ends the reservation under the caller's hold of the lock.
+    pub(in crate::store) fn end(self, index: &mut Index) {
+        index.reserved_bytes -= self.bytes;
+        index.reserved_keys -= self.keys;
+        index.change_tenant(self.tenant, |tenant| tenant.reserved_bytes -= self.bytes);
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        HeldRoom { tenant: self.tenant, bytes: self.bytes, keys: self.keys }.end(&mut self.lock.lock());
+    }
+}
+
+impl Quotas {
+    /// In a tenant that never evicts, reserves `bytes` for the growth of records' attributes. The call evicts nothing, so
+    /// the caller may hold a key's lock.
+    pub(in crate::store) fn reserve_for_attributes(
+        &self,
+        number: u32,
+        bytes: u64,
+    ) -> Result<Option<Reservation<'_>>> {
+        let mut index = self.index.lock();
+        let tenant = &index.tenants[number as usize];
+        if bytes == 0 || !tenant.never_evicts() {
+            return Ok(None);
+        }
+        if tenant.quota_bytes.is_some_and(|quota| index.promised_to(number) + bytes > quota) {
+            let name = &tenant.home.tenant;
+            let sentence = format!(
+                "tenant {name} never evicts, and has no {bytes} bytes left for longer keys or attributes; raise its quota"
+            );
+            return Err(Error::new(Kind::TenantQuota, sentence));
+        }
+        Ok(Some(Reservation::new(&self.index, &mut index, number, Usage { bytes, keys: 0 })))
+    }
+
+    /// Ends the reservation of held room.
+    pub(in crate::store) fn release(&self, room: HeldRoom) {
+        room.end(&mut self.index.lock());
+    }
+}
