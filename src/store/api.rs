@@ -18,6 +18,7 @@ use crate::store::disk::horizon::Horizon;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
+use crate::store::metering::SpaceMeter;
 use crate::store::namespace::declared::Declared;
 use crate::store::namespace::misfits::Misfits;
 use crate::store::open_writes::Writes;
@@ -43,6 +44,7 @@ use crate::store::{Event, Outline};
 pub struct Store {
     pub(super) removing: Arc<Removing>,
     pub(super) capacity: Arc<Capacity>,
+    pub(super) meter: Arc<SpaceMeter>,
     pub(super) quotas: Arc<Quotas>,
     pub(super) records: Arc<Records>,
     pub(super) disk: Arc<Disk>,
@@ -65,7 +67,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { removing, capacity, quotas, records, disk, index, writes, errors, sizing } except { horizon, settings, root });
+tables!(Store { removing, capacity, quotas, records, disk, index, writes, errors, sizing } except { meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -115,11 +117,13 @@ impl Store {
         // Each room borrows only earlier ones.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
-        let capacity = Arc::new(Capacity::new(&base, &records, &quotas)?);
-        let removing = Arc::new(Removing::new(&base, &records, &quotas, &capacity, pending));
+        let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
+        let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter)?);
+        let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
         let store = Arc::new(Store {
             removing,
             capacity,
+            meter,
             quotas,
             records,
             disk: base.disk,
@@ -153,6 +157,10 @@ impl Store {
 
     pub(crate) fn quotas(&self) -> &Arc<Quotas> {
         &self.quotas
+    }
+
+    pub(crate) fn meter(&self) -> &Arc<SpaceMeter> {
+        &self.meter
     }
 
     pub(crate) fn capacity(&self) -> &Arc<Capacity> {
@@ -430,7 +438,7 @@ impl Store {
     /// The most bytes that one value may allocate, which is as much as eviction can free.
     #[deprecated(note = "the store refuses a larger value itself; see `Store::quota_bytes`")]
     pub fn largest_value_bytes(&self) -> u64 {
-        self.capacity().largest_value_bytes()
+        self.meter().largest_value_bytes()
     }
 
     /// Returns whether keys would have to be evicted before another `bytes` can be published.
@@ -440,7 +448,7 @@ impl Store {
 
     /// Updates usage with the blocks that a published value occupies now.
     pub fn recount(&self, id: NodeId, file: &File) -> Result<()> {
-        self.capacity().recount(id, file)
+        self.meter().recount(id, file)
     }
 
     /// The time at which a linked value expires; `None` if it has no time to live.

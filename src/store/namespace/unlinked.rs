@@ -38,7 +38,7 @@ impl Store {
         let _key = self.records().lock_key(id)?;
         self.flag_nameless(file)?;
         self.index.lock().add_writers(id, 1)?;
-        self.capacity().watch_edited(id, file);
+        self.meter().watch_edited(id, file);
         Ok(())
     }
 }

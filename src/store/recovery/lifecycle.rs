@@ -63,7 +63,7 @@ impl Store {
         self.survivors().end_looks();
         self.drop_damaged_values()?;
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
-        if !self.capacity().recount_waiting() {
+        if !self.meter().recount_waiting() {
             self.run_state.invalidate_checkpoint();
         }
         self.join_order_writer();

@@ -7,7 +7,7 @@ use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
 use crate::store::Store;
 use crate::store::index::NodeState;
-use crate::store::space::recount::Comparison;
+use crate::store::metering::recount::Comparison;
 
 /// The mismatches between the index and one tenant's records.
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl Store {
         let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
         let step = LongStep::begin(Phase::Checking);
         for id in ids.take_while(|_| !self.removing().is_stopping()) {
-            let compared = self.capacity().recount_record(id);
+            let compared = self.meter().recount_record(id);
             step.advance(1);
             if matches!(compared, Ok(Comparison::Agrees)) {
                 continue;

@@ -154,7 +154,7 @@ impl Store {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
         }
         (status.used_bytes, status.keys, status.quota_bytes) = self.quotas().usage(Some(tenant));
-        status.staged_bytes = self.capacity().written_bytes_of(tenant_epoch.number);
+        status.staged_bytes = self.meter().written_bytes_of(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
         // Leave out the attached directory's figures, since they include other tenants' data.

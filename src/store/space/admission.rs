@@ -8,9 +8,9 @@
 
 use std::time::Instant;
 
-use super::tally::{Obstacle, Tally};
 use crate::config::limits;
 use crate::store::index::waiting::{Place, Standing};
+use crate::store::metering::tally::{Obstacle, Tally};
 use crate::store::quotas::limit::{Level, Limit};
 
 /// One limit, as a put finds it.

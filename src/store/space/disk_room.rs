@@ -75,7 +75,7 @@ impl Capacity {
     /// not lose a value that fits. A tenant whose open files cause the shortage gets no room.
     pub(crate) fn make_room_to_write(&self, tenant: u32, bytes: u64) {
         if !self.could_fill_disk(bytes)
-            || self.holdings_after(tenant, bytes).shortage_paid_by(tenant).is_some()
+            || self.meter.holdings_after(tenant, bytes).shortage_paid_by(tenant).is_some()
         {
             return;
         }

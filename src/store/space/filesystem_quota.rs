@@ -52,7 +52,7 @@ impl Capacity {
             }
             let limit = self.refusing_limit(&self.index.lock(), tenant);
             // As on a full disk, a value that can never fit leaves a part of the room to the stored keys.
-            let spared_bytes = self.written_bytes_of(tenant) / (limits::DISK_PART - 1);
+            let spared_bytes = self.meter.written_bytes_of(tenant) / (limits::DISK_PART - 1);
             if !self.free_a_part(limit, spared_bytes, Evictor::writer(tenant, None)) {
                 break;
             }
@@ -68,7 +68,7 @@ impl Capacity {
     fn learn_size(&self, limit: Limit) {
         let stored = limit.used(&self.index.lock());
         // Room is left for as many writes as there are now, but one runaway writer must not shrink the cache.
-        let size = stored.max((stored + self.written_bytes()) / 4 * 3);
+        let size = stored.max((stored + self.meter.written_bytes()) / 4 * 3);
         self.quotas.learned_sizes().learn(limit.tenant(), size);
     }
 

@@ -4,13 +4,13 @@ use super::Capacity;
 use super::admission::{End, Remedy, Reserve, Room, Sequel, level_to_evict_for, next_step, sequel};
 use super::queued::Queued;
 use super::relief::RoomFor;
-use super::tally::Put;
 use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::Place;
+use crate::store::metering::tally::Put;
 use crate::store::quotas::limit::{Level, Limit};
 
 impl Capacity {
@@ -69,11 +69,11 @@ impl Capacity {
         let bytes = adds.bytes.saturating_add(standing.ahead);
         let excess_bytes = used.saturating_add(bytes).saturating_sub(level.size);
         let may_be_blocked = match limit {
-            Limit::Quota => excess_bytes > 0 && !self.can_evict_freely(index, put, excess_bytes),
+            Limit::Quota => excess_bytes > 0 && !self.meter.can_evict_freely(index, put, excess_bytes),
             Limit::TenantQuota(_) => excess_bytes > 0,
             Limit::MaxKeys | Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_) => false,
         };
-        let tally = |limit, size: u64| self.tally(index, limit, put, size.saturating_sub(bytes));
+        let tally = |limit, size: u64| self.meter.tally(index, limit, put, size.saturating_sub(bytes));
         let reserve_bytes = index.tenants[put.tenant as usize].guaranteed_bytes();
         let reserve = (may_be_blocked && limit == Limit::Quota && reserve_bytes > 0).then(|| Reserve {
             bytes: reserve_bytes,

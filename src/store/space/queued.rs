@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use super::admission::{Room, awaits_another, deadline, steps_back};
-use super::tally::Put;
 use crate::store::index::Index;
 use crate::store::index::check::{Checked, Guard};
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::Place;
+use crate::store::metering::tally::Put;
 use crate::store::quotas::limit::Limit;
 
 /// A put that may have to wait for room. Dropping it locks the index, if it is in the queue.

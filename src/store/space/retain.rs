@@ -43,7 +43,7 @@ impl Capacity {
         // Only the write shows whether the attribute takes a block, which a tenant that never evicts must have room for.
         let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
         match self.quotas.reserve_for_attributes(tenant, grown) {
-            Ok(_reservation) => self.recount(id, file),
+            Ok(_reservation) => self.meter.recount(id, file),
             Err(refusal) => self.write_until(file, old).and_then(|()| undo(refusal)),
         }
     }

@@ -201,7 +201,7 @@ impl Level {
 
 impl Index {
     /// How much of a limit the retained keys use. A put may pass the limit by that much, rather than fail for them.
-    pub(super) fn retained_of(&self, limit: Limit) -> u64 {
+    pub(in crate::store) fn retained_of(&self, limit: Limit) -> u64 {
         let tenant = limit.tenant().and_then(|number| self.tenants.get(number as usize));
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;

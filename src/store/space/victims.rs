@@ -12,7 +12,6 @@ use std::time::Instant;
 use super::Capacity;
 use super::admission::{End, lacking};
 use super::swap::Swap;
-use super::tally::Put;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::store::index::check::Guard;
@@ -20,6 +19,7 @@ use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::{Exclusions, Search};
 use crate::store::index::waiting::Place;
 use crate::store::index::{Index, NodeId};
+use crate::store::metering::tally::Put;
 use crate::store::quotas::limit::{Level, Limit};
 use crate::store::threads::turn::Turn;
 
@@ -271,7 +271,7 @@ impl<'a> Victims<'a> {
 
 impl Capacity {
     fn end_without_victim(&self, index: &Index, limit: Limit) -> End {
-        if self.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
+        if self.meter.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
     }
 
     /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
@@ -332,7 +332,7 @@ impl Capacity {
             match search {
                 Search::Found(id) => chosen.push(id),
                 Search::Again => return false,
-                Search::Nothing => return !self.is_room_coming(&index, level.limit),
+                Search::Nothing => return !self.meter.is_room_coming(&index, level.limit),
             }
         }
         false

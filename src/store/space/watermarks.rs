@@ -79,7 +79,7 @@ impl Capacity {
         };
         // Measure the values being written again. The last sample may include values that have since been published,
         // and those need no room to grow.
-        let written = if self.writes.staged_bytes() > 0 { self.written_bytes() } else { 0 };
+        let written = if self.writes.staged_bytes() > 0 { self.meter.written_bytes() } else { 0 };
         let ahead = room_to_grow(&space, written);
         let mut evicted = self.keep_within(Limit::DiskBytes, ahead, unfinished, turn.again());
         evicted += self.keep_within(Limit::Inodes, 0, unfinished, turn.again());

@@ -127,7 +127,7 @@ impl Survivors<'_> {
             id
         };
         if is_written {
-            self.store.capacity().watch_edited(id, &file);
+            self.store.meter().watch_edited(id, &file);
         }
         self.add_survivor(id, file, holders, access)?;
         self.store.index.lock().abandon(id);

@@ -3,9 +3,9 @@
 use super::room::{KIB, VALUE, of_size};
 use super::*;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::space::holdings::Shortage;
-use crate::store::space::samples::Growth;
-use crate::store::space::verdict::{Cause, Moment, Verdict, verdict};
+use crate::store::metering::holdings::Shortage;
+use crate::store::metering::samples::Growth;
+use crate::store::metering::verdict::{Cause, Moment, Verdict, verdict};
 
 #[test]
 fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
@@ -19,7 +19,7 @@ fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
     for (bytes, expected) in
         [(128 * KIB, Verdict::Proceed), (132 * KIB, Verdict::Discard(Cause::Shortage(shortage)))]
     {
-        let holdings = bench.capacity().holdings(&BytesByTenant::from([(tenant, bytes)]), None);
+        let holdings = bench.meter().holdings(&BytesByTenant::from([(tenant, bytes)]), None);
         let edit = Growth { tenant, bytes, most_bytes: 256 * KIB, is_edited: true, ..Growth::default() };
         let moment = Moment::Shortage { holdings: &holdings, shortage, uncounted_bytes: bytes };
         assert_eq!(verdict(&edit, moment), expected, "{bytes}");
@@ -41,7 +41,7 @@ fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
         available_inodes: 0,
     };
     put(&bench, b"spared", &VALUE.repeat(16)).unwrap();
-    assert!(bench.capacity().holdings(&written, Some(space)).has_payer());
+    assert!(bench.meter().holdings(&written, Some(space)).has_payer());
     put(&bench, b"evictable", &VALUE.repeat(16)).unwrap();
-    assert!(!bench.capacity().holdings(&written, Some(space)).has_payer());
+    assert!(!bench.meter().holdings(&written, Some(space)).has_payer());
 }

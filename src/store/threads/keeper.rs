@@ -38,7 +38,7 @@ impl Store {
                 }
                 let mut next_round = store.capacity().end_due_retentions(Turn::begin());
                 next_round = next_round.min(store.capacity().expire_due(Turn::begin()));
-                next_round = next_round.min(store.capacity().recount_due(Turn::begin()));
+                next_round = next_round.min(store.meter().recount_due(Turn::begin()));
                 let mut is_work_left = false;
                 if Instant::now() >= directories_due {
                     store.quotas().follow_disk_size();

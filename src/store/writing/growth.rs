@@ -56,7 +56,7 @@ impl Store {
     ) -> Result<()> {
         let _reservation = self.reserve_for_attribute(id, attribute.1)?;
         self.write_attribute(file, attribute, mode)?;
-        self.capacity().recount(id, file)
+        self.meter().recount(id, file)
     }
 
     /// Like [`Store::set_attribute`], but opens the record itself, and keeps a rename from copying it meanwhile.

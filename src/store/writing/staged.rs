@@ -366,7 +366,7 @@ impl Store {
         let (file, state) = (Arc::new(file), Arc::new(StagedState::default()));
         if kind == RecordKind::File {
             self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
-            self.capacity().wake_watch();
+            self.meter().wake_watch();
         }
         let staged = Staged {
             file,

@@ -487,7 +487,7 @@ impl World<'_> {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
         // The keeper makes the recounts that the store has scheduled within milliseconds.
-        store.capacity().recount_waiting();
+        store.meter().recount_waiting();
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
             let keys = seen

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Capacity;
+use super::SpaceMeter;
 use crate::os;
 use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
@@ -62,7 +62,7 @@ pub(in crate::store) fn by_tenant<'a>(samples: impl IntoIterator<Item = &'a Writ
     sums
 }
 
-impl Capacity {
+impl SpaceMeter {
     /// Makes the write watch sample a published value that is being edited through `file`, until `Writes::forget_edited`.
     pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);
@@ -78,7 +78,7 @@ impl Capacity {
     }
 
     /// A file of `bytes` that may have `most_bytes`, and of which nothing else is known.
-    pub(super) fn growth_to(&self, bytes: u64, most_bytes: u64) -> Growth {
+    pub(in crate::store) fn growth_to(&self, bytes: u64, most_bytes: u64) -> Growth {
         let is_in_stand_in = self.disk.health().is_stand_in();
         Growth { bytes, most_bytes, is_in_stand_in, ..Growth::default() }
     }
@@ -111,11 +111,11 @@ impl Capacity {
     }
 
     /// The bytes of all values being written that usage does not count yet.
-    pub(super) fn written_bytes(&self) -> u64 {
+    pub(in crate::store) fn written_bytes(&self) -> u64 {
         self.samples().iter().map(|sample| sample.bytes).sum()
     }
 
-    /// The part of [`Capacity::written_bytes`] that belongs to one tenant.
+    /// The part of [`SpaceMeter::written_bytes`] that belongs to one tenant.
     pub(in crate::store) fn written_bytes_of(&self, tenant: u32) -> u64 {
         self.samples().iter().filter(|sample| sample.growth.tenant == tenant).map(|sample| sample.bytes).sum()
     }

@@ -3,7 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::HashSet;
 
-use super::Capacity;
+use super::SpaceMeter;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
@@ -11,7 +11,7 @@ use crate::store::quotas::limit::Limit;
 
 /// Why eviction cannot take some bytes, from the firmest reason to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Obstacle {
+pub(in crate::store) enum Obstacle {
     /// Pins, retentions, other tenants' reserves, and the value that the writer replaces.
     Protected,
     /// Values in use, space that is granted to open files, and the keys of a writer that never evicts.
@@ -28,7 +28,7 @@ pub(super) enum Obstacle {
 }
 
 impl Obstacle {
-    pub(super) const FIRMEST_FIRST: [Obstacle; 6] = [
+    pub(in crate::store) const FIRMEST_FIRST: [Obstacle; 6] = [
         Obstacle::Protected,
         Obstacle::InUse,
         Obstacle::KeptDirectories,
@@ -40,11 +40,11 @@ impl Obstacle {
 
 /// The bytes under a quota that eviction cannot take for one writer.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tally {
+pub(in crate::store) struct Tally {
     /// The pins without an end.
     pinned: u64,
     /// A put may pass the quota by the retained bytes.
-    pub(super) retained: u64,
+    pub(in crate::store) retained: u64,
     /// What the reserves of other tenants protect beside their pins and retentions.
     reserves: u64,
     /// For each obstacle, the further bytes that it and the firmer ones keep from one put.
@@ -53,7 +53,7 @@ pub(super) struct Tally {
 
 impl Tally {
     /// The tally that the index's totals give, before any put's obstacles. Without a `writer`, all reserves count.
-    pub(super) fn of(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
+    pub(in crate::store) fn of(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
         let with_retained = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
             None => index.pinned_bytes,
@@ -83,26 +83,32 @@ impl Tally {
     }
 
     /// The bytes that no put may pass or evict.
-    pub(super) fn lasting(&self) -> u64 {
+    pub(in crate::store) fn lasting(&self) -> u64 {
         self.pinned + self.reserves
     }
 
     /// The bytes that stay because of `obstacle` or a firmer one.
-    pub(super) fn unevictable(&self, obstacle: Obstacle) -> u64 {
+    pub(in crate::store) fn unevictable(&self, obstacle: Obstacle) -> u64 {
         (self.lasting() + self.retained).saturating_add(self.in_the_way[obstacle as usize])
     }
 }
 
 /// The operation that needs room.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Put {
-    pub(super) tenant: u32,
-    pub(super) replaces: Option<NodeId>,
+pub(in crate::store) struct Put {
+    pub(in crate::store) tenant: u32,
+    pub(in crate::store) replaces: Option<NodeId>,
 }
 
-impl Capacity {
+impl SpaceMeter {
     /// The tally of a quota for `put`, which fits beside `harmless_bytes`.
-    pub(super) fn tally(&self, index: &Index, limit: Limit, put: Put, harmless_bytes: u64) -> Tally {
+    pub(in crate::store) fn tally(
+        &self,
+        index: &Index,
+        limit: Limit,
+        put: Put,
+        harmless_bytes: u64,
+    ) -> Tally {
         Tally::of(index, limit, Some(put.tenant))
             .with_obstacles(harmless_bytes, |obstacle| self.unevictable_bytes(index, limit, put, obstacle))
     }
@@ -152,7 +158,7 @@ impl Capacity {
 
     /// Returns whether eviction can take `bytes` of the store for `put` without meeting any obstacle.
     /// The writer's own tenant is asked first and usually has enough, so few puts visit the other tenants.
-    pub(super) fn can_evict_freely(&self, index: &Index, put: Put, bytes: u64) -> bool {
+    pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: Put, bytes: u64) -> bool {
         let unevictable = self.unevictable_by_tenant(index, put, Obstacle::Surplus);
         let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);
         let mut found_bytes = 0;
@@ -167,7 +173,7 @@ impl Capacity {
         false
     }
 
-    /// Returns a function that gives one tenant's stored part of [`Capacity::unevictable_bytes`].
+    /// Returns a function that gives one tenant's stored part of [`SpaceMeter::unevictable_bytes`].
     fn unevictable_by_tenant(
         &self,
         index: &Index,
@@ -210,7 +216,7 @@ impl Capacity {
     }
 
     /// Returns whether a value under the limit is being published or evicted, or is closed and not yet released.
-    pub(super) fn is_room_coming(&self, index: &Index, limit: Limit) -> bool {
+    pub(in crate::store) fn is_room_coming(&self, index: &Index, limit: Limit) -> bool {
         let is_under_limit = |id| {
             index
                 .linked(id)
@@ -233,7 +239,7 @@ impl Index {
     }
 
     /// The most that eviction can free on the disk: the bytes outside all pins, reserves and open files.
-    pub(super) fn evictable_disk_bytes(&self) -> u64 {
+    pub(in crate::store) fn evictable_disk_bytes(&self) -> u64 {
         let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden(*id));
         let mut kept_bytes = Tally::of(self, Limit::Quota, None).unevictable(Obstacle::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
@@ -245,7 +251,7 @@ impl Index {
 
     /// The largest size to which this value could grow with the help of eviction: the store's quota, minus the bytes of
     /// other values that cannot be evicted and are not retained. `None` if the node is not linked.
-    pub(super) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
+    pub(in crate::store) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
         let node = self.linked(id).ok()?;
         let own = if self.is_pinned_for_ever(id) { node.blocks * 512 } else { 0 };
         Some(quota_bytes.saturating_sub(Tally::of(self, Limit::Quota, Some(node.tenant)).lasting() - own))

@@ -23,7 +23,7 @@
 
 use std::collections::HashMap;
 
-use super::Capacity;
+use super::SpaceMeter;
 use super::samples::by_tenant;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
@@ -129,7 +129,7 @@ impl Holdings {
     }
 
     /// The first shortage that a tenant pays for.
-    pub(super) fn shortage_paid_by(&self, tenant: u32) -> Option<Shortage> {
+    pub(in crate::store) fn shortage_paid_by(&self, tenant: u32) -> Option<Shortage> {
         Shortage::ALL.into_iter().find(|shortage| self.must_pay(tenant, *shortage))
     }
 
@@ -168,7 +168,7 @@ impl Holdings {
     }
 }
 
-impl Capacity {
+impl SpaceMeter {
     /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
     pub(in crate::store) fn holdings(&self, written: &BytesByTenant, space: Option<FsSpace>) -> Holdings {
         self.records.release_closed_loans();
@@ -201,7 +201,7 @@ impl Capacity {
     }
 
     /// The holdings as they would be if a tenant's file allocated another `bytes`.
-    pub(super) fn holdings_after(&self, tenant: u32, bytes: u64) -> Holdings {
+    pub(in crate::store) fn holdings_after(&self, tenant: u32, bytes: u64) -> Holdings {
         let mut written =
             by_tenant(self.samples().iter().filter(|s| !s.growth.is_granted && !s.state.is_doomed()));
         *written.entry(tenant).or_default() += bytes;
@@ -233,7 +233,7 @@ impl Capacity {
     }
 
     /// Refuses a tenant's new value if deleted files alone cause a shortage that it pays for.
-    pub(super) fn refuse_for_deleted_files(&self, number: u32) -> Result<()> {
+    pub(in crate::store) fn refuse_for_deleted_files(&self, number: u32) -> Result<()> {
         let index = self.index.lock();
         if index.unlinked_bytes <= self.quotas.quota_bytes()
             && !index.open_bytes.unlinked.contains_key(&number)

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-use super::Capacity;
+use super::SpaceMeter;
 use super::samples::WriteSample;
 use crate::error::Result;
 use crate::os::{self, Attr, is_allocated_ahead};
@@ -40,14 +40,14 @@ impl Index {
     }
 }
 
-impl Capacity {
+impl SpaceMeter {
     /// Updates the counted size of a published value from its file.
     pub(in crate::store) fn recount(&self, id: NodeId, file: &File) -> Result<()> {
         let attr = os::stat(file).inspect_err(|_| self.index.lock().doubt_count(id))?;
         self.recount_as(id, &attr)
     }
 
-    /// [`Capacity::recount`] with attributes that the caller has just read.
+    /// [`SpaceMeter::recount`] with attributes that the caller has just read.
     pub(in crate::store) fn recount_as(&self, id: NodeId, attr: &Attr) -> Result<()> {
         let mut index = self.index.lock();
         let Ok(node) = index.linked(id) else { return Ok(()) };
