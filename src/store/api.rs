@@ -18,6 +18,7 @@ use crate::store::disk::horizon::Horizon;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::namespace::declared::Declared;
 use crate::store::namespace::misfits::Misfits;
@@ -44,6 +45,7 @@ use crate::store::{Event, Outline};
 pub struct Store {
     pub(super) removing: Arc<Removing>,
     pub(super) capacity: Arc<Capacity>,
+    pub(super) lifetimes: Arc<Lifetimes>,
     pub(super) meter: Arc<SpaceMeter>,
     pub(super) quotas: Arc<Quotas>,
     pub(super) records: Arc<Records>,
@@ -67,7 +69,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { removing, capacity, quotas, records, disk, index, writes, errors, sizing } except { meter, horizon, settings, root });
+tables!(Store { removing, capacity, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -118,11 +120,13 @@ impl Store {
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
-        let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter)?);
+        let lifetimes = Arc::new(Lifetimes::new(&base, &records, &quotas, &meter)?);
+        let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &lifetimes));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
         let store = Arc::new(Store {
             removing,
             capacity,
+            lifetimes,
             meter,
             quotas,
             records,
@@ -161,6 +165,10 @@ impl Store {
 
     pub(crate) fn meter(&self) -> &Arc<SpaceMeter> {
         &self.meter
+    }
+
+    pub(crate) fn lifetimes(&self) -> &Arc<Lifetimes> {
+        &self.lifetimes
     }
 
     pub(crate) fn capacity(&self) -> &Arc<Capacity> {
@@ -453,17 +461,17 @@ impl Store {
 
     /// The time at which a linked value expires; `None` if it has no time to live.
     pub fn deadline(&self, id: NodeId) -> Option<Timespec> {
-        self.capacity().deadline(id)
+        self.lifetimes().deadline(id)
     }
 
     /// The time until a linked value expires; `None` if it has no time to live.
     pub fn time_left(&self, id: NodeId) -> Option<Duration> {
-        self.capacity().time_left(id)
+        self.lifetimes().time_left(id)
     }
 
     /// Returns whether a linked value has expired. Lookups miss such a value until the keeper deletes it.
     pub fn has_expired(&self, id: NodeId) -> bool {
-        self.capacity().has_expired(id)
+        self.lifetimes().has_expired(id)
     }
 
     /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again. Fails
@@ -476,7 +484,7 @@ impl Store {
     /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own
     /// time to live before.
     pub fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
-        self.capacity().set_ttl_of(file, seconds)
+        self.lifetimes().set_ttl_of(file, seconds)
     }
 
     /// Returns the allocated bytes, the number of keys and the quota of one tenant, or of the whole store for
@@ -600,7 +608,7 @@ impl Store {
 
     /// Returns whether any key may have a time to live.
     pub(crate) fn has_ttls(&self) -> bool {
-        self.capacity().ttls().is_used()
+        self.lifetimes().ttls().is_used()
     }
 
     /// Records a background error, which the status shows as the last error.

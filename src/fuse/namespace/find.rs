@@ -36,7 +36,7 @@ impl Fs {
         if self.store.has_expired(id) {
             return Err(Error::no_key());
         }
-        if !self.store.capacity().is_known_reader(id, &caller.credentials) {
+        if !self.store.lifetimes().is_known_reader(id, &caller.credentials) {
             let attr = self.attr_of(id, who)?.attr;
             if is_use {
                 require(&caller.credentials, READ, &attr, self.access_list(who, id)?)?;

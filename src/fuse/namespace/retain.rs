@@ -12,7 +12,7 @@ use crate::fuse::virtual_files::VirtualIno;
 use crate::os;
 use crate::os::access::{READ, WRITE};
 use crate::store::NodeId;
-use crate::store::space::retention::UNTIL_XATTR;
+use crate::store::lifetimes::retention::UNTIL_XATTR;
 
 impl Fs {
     /// The seconds that a file's retention has left, if it has one.
@@ -20,15 +20,15 @@ impl Fs {
         let key = self.key_of(who, id);
         let file = self.subject(who, key).file();
         file.map_or_else(
-            || Ok(self.store.capacity().retention(key)),
-            |file| self.store.capacity().retention_of(&file),
+            || Ok(self.store.lifetimes().retention(key)),
+            |file| self.store.lifetimes().retention_of(&file),
         )
     }
 
     /// Retains a file for `seconds`. 0 ends its retention.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
         self.subject_to_change(who, id)?
-            .change_attribute(UNTIL_XATTR, |file| self.store.capacity().set_retention_of(file, seconds))
+            .change_attribute(UNTIL_XATTR, |file| self.store.lifetimes().set_retention_of(file, seconds))
             .unwrap_or_else(|| self.store.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
         let file = if self.written_for(id).is_empty() { None } else { self.attributes(who, id)? };
@@ -96,7 +96,7 @@ impl Fs {
                 return self.may_access(&caller.credentials, id, file, attr, WRITE);
             }
             // A chat's turn also touches its keys, which then needs no second look at their records.
-            self.store.capacity().set_known_reader(id, Some(&caller.credentials));
+            self.store.lifetimes().set_known_reader(id, Some(&caller.credentials));
             Ok(())
         };
         Ok(is_plain() && self.store.prolong_retention(id, seconds.into(), may_write)? && is_plain())

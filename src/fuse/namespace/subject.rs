@@ -168,7 +168,7 @@ impl Fs {
     /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
     pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not learn of a change of the ACL.
-        self.store.capacity().set_known_reader(id, None);
+        self.store.lifetimes().set_known_reader(id, None);
         let own = self.unpublished(who, id);
         let written = self.written_for(own.as_ref().map_or(id, |own| own.node));
         let Some(from) =

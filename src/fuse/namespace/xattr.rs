@@ -42,8 +42,8 @@ use crate::fuse::{Fs, Inode};
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
+use crate::store::lifetimes::ttl;
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
-use crate::store::space::ttl;
 use crate::store::writing::attributes::PIN;
 use crate::store::{NodeId, ROOT, SetAttr};
 

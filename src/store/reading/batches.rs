@@ -23,7 +23,7 @@ impl Store {
         }
         drop(index);
         let is_in_doubt = self.disk.health().is_in_doubt(id.0);
-        let is_there = match is_in_doubt || self.capacity().ttls().lacks_deadlines() {
+        let is_there = match is_in_doubt || self.lifetimes().ttls().lacks_deadlines() {
             true => self.attr(id)?.is_some(),
             false => !self.has_expired(id),
         };

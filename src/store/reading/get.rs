@@ -47,7 +47,7 @@ impl Store {
 
     /// Returns whether an open value's time to live has passed. An attached value is not checked.
     fn is_value_expired(&self, id: NodeId, value: &OpenValue) -> Result<bool> {
-        Ok(value.span.is_none() && self.capacity().is_expired(id, &value.file, &value.attr)?)
+        Ok(value.span.is_none() && self.lifetimes().is_expired(id, &value.file, &value.attr)?)
     }
 
     /// Counts an open as a use in the eviction order, and as a hit if `is_hit`.

@@ -27,7 +27,7 @@ impl Store {
         }
         memory::release_free_pages();
         self.resume_horizon()?;
-        self.capacity().ttls().start_round();
+        self.lifetimes().ttls().start_round();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
         if let Err(e) = self.removing().count_removed(undeleted) {
             self.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));

@@ -217,7 +217,7 @@ impl Store {
                  {e}"
             );
         }
-        if self.capacity().has_had_retentions() {
+        if self.lifetimes().has_had_retentions() {
             super::retentions_file::write(&self.root.dir, stop, &retained, !hands_over)?;
         }
         step!("checkpoint.write");

@@ -7,7 +7,7 @@ use super::*;
 use crate::config::{PolicyName, Quota};
 use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
-use crate::store::space::retention::SKIPPED_SECONDS;
+use crate::store::lifetimes::retention::SKIPPED_SECONDS;
 
 const HOUR: u64 = 3600;
 
@@ -15,7 +15,7 @@ const HOUR: u64 = 3600;
 fn wait(store: &Store, seconds: u64) {
     SKIPPED_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
     let _idle = store.capacity.keeper_rounds.lock();
-    while store.capacity().end_due_retentions(Turn::endless()).is_zero() {}
+    while store.lifetimes().end_due_retentions(Turn::endless()).is_zero() {}
 }
 
 fn id_of(store: &Store, name: &[u8]) -> NodeId {
@@ -24,7 +24,7 @@ fn id_of(store: &Store, name: &[u8]) -> NodeId {
 
 /// The whole minutes that a key's retention has left.
 fn minutes(store: &Store, name: &[u8]) -> Option<u32> {
-    store.capacity().retention(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
+    store.lifetimes().retention(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
 }
 
 /// Puts values into a tenant and retains each, until that is refused. Returns how many are retained.

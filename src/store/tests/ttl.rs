@@ -10,7 +10,7 @@ use crate::config::limits;
 use crate::os::{self, RenameHow, SetTime, Timespec};
 use crate::store::SetAttr;
 use crate::store::counters::Reason;
-use crate::store::space::ttl;
+use crate::store::lifetimes::ttl;
 
 /// Creates a store whose keeper is stopped.
 fn still() -> Bench {

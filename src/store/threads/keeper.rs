@@ -36,7 +36,7 @@ impl Store {
                     pause = limits::IDLE_POLL;
                     continue;
                 }
-                let mut next_round = store.capacity().end_due_retentions(Turn::begin());
+                let mut next_round = store.lifetimes().end_due_retentions(Turn::begin());
                 next_round = next_round.min(store.capacity().expire_due(Turn::begin()));
                 next_round = next_round.min(store.meter().recount_due(Turn::begin()));
                 let mut is_work_left = false;

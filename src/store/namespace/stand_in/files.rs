@@ -14,8 +14,8 @@ use crate::store::disk::owner::Owner;
 use crate::store::disk::superseded::{KeysByTenant, OpeningStore};
 use crate::store::disk::user_attributes::READABLE_XATTR;
 use crate::store::index::{NodeId, NodeState};
+use crate::store::lifetimes::ttl::own_ttl;
 use crate::store::metering::verdict::STAND_IN_FILE_BYTES;
-use crate::store::space::ttl::own_ttl;
 
 /// The most files that are carried. The tenants that have written share this equally.
 const MOST_FILES: usize = 1024;

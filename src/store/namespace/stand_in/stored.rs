@@ -16,8 +16,8 @@ use crate::os::{self, Dir};
 use crate::store::Store;
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::index::{NodeId, ROOT};
+use crate::store::lifetimes::retention::until_of;
 use crate::store::namespace::directory_settings::Directory;
-use crate::store::space::retention::until_of;
 
 impl Store {
     /// Makes a directory that this stand-in lacks, if the store has its record.

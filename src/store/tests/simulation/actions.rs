@@ -13,7 +13,7 @@ use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::disk::superseded::OpeningStore;
-use crate::store::space::retention::SKIPPED_SECONDS;
+use crate::store::lifetimes::retention::SKIPPED_SECONDS;
 use crate::store::tests::{owner, tenant};
 use crate::store::threads::turn::Turn;
 use crate::store::{NodeId, SetAttr, Staged, Store};
@@ -109,7 +109,7 @@ impl World<'_> {
             }
             Op::Wait => {
                 SKIPPED_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
-                while store.capacity().end_due_retentions(Turn::endless()).is_zero() {}
+                while store.lifetimes().end_due_retentions(Turn::endless()).is_zero() {}
                 Ok(())
             }
             Op::SetTtl(path, has_ttl) => {

@@ -20,8 +20,8 @@ use crate::key::RecordKind;
 use crate::store::counters::Reason;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::legacy::OpenValue;
+use crate::store::lifetimes::ttl::own_ttl;
 use crate::store::recovery::fsck::{self, FsckIssue};
-use crate::store::space::ttl::own_ttl;
 use crate::store::tests::fsck::{Heard, LOOK};
 use crate::store::tests::{names_in, tenant};
 use crate::store::{NodeId, Store};
@@ -679,7 +679,7 @@ fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()
                 bytes: content(&opened).into(),
                 pinned: store.is_pinned(entry.node),
                 retained: store
-                    .capacity()
+                    .lifetimes()
                     .retention(entry.node)
                     .map_or(0, |left| left.div_ceil(PERIOD_SECONDS)),
                 has_ttl: own_ttl(&opened.file)?.is_some(),

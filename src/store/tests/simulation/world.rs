@@ -123,7 +123,7 @@ impl<'a> World<'a> {
     pub(super) fn new(disk: &'a Disk, setup: Setup) -> World<'a> {
         crate::step::set_single_threaded(true);
         disk.wipe();
-        crate::store::space::retention::SKIPPED_SECONDS.store(0, std::sync::atomic::Ordering::Relaxed);
+        crate::store::lifetimes::retention::SKIPPED_SECONDS.store(0, std::sync::atomic::Ordering::Relaxed);
         let Setup { durability, checksum, policy, has_buckets, has_large_directory, pressure, is_guarded } =
             setup;
         let binding = pressure.unwrap_or(Binding::Quota);

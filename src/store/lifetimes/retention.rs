@@ -11,7 +11,7 @@ use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Capacity;
+use super::Lifetimes;
 use super::ttl::parse_own;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -63,7 +63,7 @@ pub(in crate::store) fn until_of(file: &File) -> Result<Option<Until>> {
     Ok(text.and_then(|text| Until::try_from(parse_own(&text)?).ok()).filter(|until| *until > now()))
 }
 
-impl Capacity {
+impl Lifetimes {
     /// Returns whether the store has ever had a retention.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
         self.has_had_retentions.load(Ordering::Relaxed)
@@ -187,12 +187,12 @@ impl Capacity {
 impl Level {
     /// Returns whether a writer that `adds` so much, and is `lacking` so much, would have room if the limit's retained
     /// keys were gone.
-    pub(super) fn lacks_only_retained(&self, index: &Index, lacking: u64, adds: Usage) -> bool {
+    pub(in crate::store) fn lacks_only_retained(&self, index: &Index, lacking: u64, adds: Usage) -> bool {
         self.lacking_beyond_retained(index, lacking, adds) == 0
     }
 
     /// How much such a writer must free before only retained keys are in its way.
-    pub(super) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
+    pub(in crate::store) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
         let excess = self.limit.used(index).saturating_add(self.limit.of(adds)).saturating_sub(self.size);
         lacking.max(excess).saturating_sub(index.retained_of(self.limit))

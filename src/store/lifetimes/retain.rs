@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use super::Capacity;
+use super::Lifetimes;
 use super::retention::{seconds_left, until_after};
 use crate::error::{Error, Result};
 use crate::os;
@@ -12,7 +12,7 @@ use crate::store::index::NodeId;
 use crate::store::index::retentions::Until;
 use crate::store::index::tenant_entry::Usage;
 
-impl Capacity {
+impl Lifetimes {
     /// Retains a linked value for at least `seconds`, or ends its retention for 0. The caller holds the key's lock.
     pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
         let changed = match seconds {
@@ -48,7 +48,7 @@ impl Capacity {
         }
     }
 
-    /// Like [`Capacity::retain_record`] for a value that is retained already, and returns false for any other. The new
+    /// Like [`Lifetimes::retain_record`] for a value that is retained already, and returns false for any other. The new
     /// attribute is as long as the old one, so the record needs no more room.
     pub(in crate::store) fn move_deadline(&self, id: NodeId, file: &File, seconds: u64) -> Result<bool> {
         let until = until_after(seconds);
@@ -62,7 +62,7 @@ impl Capacity {
         Ok(true)
     }
 
-    /// Like [`Capacity::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
+    /// Like [`Lifetimes::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
     pub(crate) fn set_retention_of(&self, file: &File, seconds: u64) -> Result<()> {
         if seconds == 0 {
             return self.write_until(file, None);

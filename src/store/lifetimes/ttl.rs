@@ -26,13 +26,12 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::Capacity;
+use super::Lifetimes;
 use crate::config::limits;
-use crate::error::{Kind, Result};
+use crate::error::Result;
 use crate::key::RecordKind;
 use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::Event;
-use crate::store::counters::Reason;
 use crate::store::evict::Slot;
 use crate::store::index::NodeId;
 use crate::store::index::expiry::{Life, time_between};
@@ -129,7 +128,7 @@ pub(in crate::store) fn write_own(file: &File, seconds: Option<u64>) -> Result<(
     }
 }
 
-impl Capacity {
+impl Lifetimes {
     /// Reads from a key's record what determines its deadline: its last change and its own TTL. `None` if the store uses
     /// no TTL.
     pub(in crate::store) fn life_of(&self, file: &File, attr: &Attr) -> Result<Option<Life>> {
@@ -190,17 +189,6 @@ impl Capacity {
         self.ttls.is_used() && self.index.lock().has_expired(id, Timespec::now())
     }
 
-    /// Deletes the key of this name if it has expired, so that the name can be created again.
-    pub(in crate::store) fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        if !self.ttls.is_used() {
-            return Ok(());
-        }
-        match self.records.child(parent, name).filter(|id| self.has_expired(*id)) {
-            Some(id) => self.evict(id, Reason::Expired).map(drop),
-            None => Ok(()),
-        }
-    }
-
     /// Marks the expired entries of a listing.
     pub(in crate::store) fn mark_expired(&self, entries: &mut [ListedEntry]) {
         if !self.ttls.is_used() {
@@ -233,7 +221,7 @@ impl Capacity {
 
     /// Returns whether a locked key has expired according to its record. If the record is missing, drops the key from the
     /// index.
-    pub(super) fn is_expired_on_disk(&self, locked: &LockedKey<'_>) -> Result<bool> {
+    pub(in crate::store) fn is_expired_on_disk(&self, locked: &LockedKey<'_>) -> Result<bool> {
         let id = locked.id;
         if self.records.is_attached(id) {
             return Ok(false);
@@ -271,22 +259,8 @@ impl Capacity {
         }
     }
 
-    /// Scans one batch for deadlines, and deletes one batch of expired keys, each for one turn at most. Returns the time
-    /// until there is more to do.
-    pub(in crate::store) fn expire_due(&self, turn: Turn) -> Duration {
-        if !self.ttls.is_used() || !self.settings.evicts {
-            return Duration::MAX;
-        }
-        let looks_on = self.scan_for_deadlines(turn);
-        if self.expire_some(turn.again()) || looks_on {
-            return Duration::ZERO;
-        }
-        let next = self.index.lock().deadlines.next();
-        next.map_or(Duration::MAX, |turn| time_between(Timespec::now(), turn))
-    }
-
     /// Reads the deadlines of the next batch of keys in the keeper's scan. Returns whether batches remain.
-    fn scan_for_deadlines(&self, turn: Turn) -> bool {
+    pub(in crate::store) fn scan_for_deadlines(&self, turn: Turn) -> bool {
         let round = *self.ttls.round.lock();
         if round.at == Slot::MAX {
             return false;
@@ -309,33 +283,6 @@ impl Capacity {
             now.at = next;
         }
         now.at != Slot::MAX
-    }
-
-    /// Deletes one batch of expired keys, the earliest first. Returns whether more may be due.
-    fn expire_some(&self, turn: Turn) -> bool {
-        let now = Timespec::now();
-        let due = self.index.lock().deadlines.due(now, limits::EXPIRED_AT_ONCE);
-        let _batch = self.records.batch_evictions();
-        for id in &due {
-            let closed = {
-                let index = self.index.lock();
-                index.linked(*id).is_ok_and(|node| index.is_closed(node.tenant))
-            };
-            // Skip a tenant whose fence is closed, since its removal deletes the key. `Busy` only means that the store is
-            // stopping, so it is not logged.
-            if !closed
-                && let Err(e) = self.evict(*id, Reason::Expired)
-                && e.kind() != Kind::Busy
-            {
-                log::warn!("cannot delete an expired key: {e}");
-            }
-            let until = Timespec { sec: now.sec.saturating_add(limits::EXPIRE_AGAIN_SECONDS), ..now };
-            self.index.lock().deadlines.postpone(*id, now, until);
-            if turn.is_over() {
-                return true;
-            }
-        }
-        due.len() == limits::EXPIRED_AT_ONCE
     }
 }
 

@@ -1,0 +1,66 @@
+//! Deletes the keys whose time to live has passed.
+
+use std::time::Duration;
+
+use super::Capacity;
+use crate::config::limits;
+use crate::error::{Kind, Result};
+use crate::os::Timespec;
+use crate::store::counters::Reason;
+use crate::store::index::NodeId;
+use crate::store::index::expiry::time_between;
+use crate::store::threads::turn::Turn;
+
+impl Capacity {
+    /// Deletes the key of this name if it has expired, so that the name can be created again.
+    pub(in crate::store) fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        if !self.lifetimes.ttls().is_used() {
+            return Ok(());
+        }
+        match self.records.child(parent, name).filter(|id| self.lifetimes.has_expired(*id)) {
+            Some(id) => self.evict(id, Reason::Expired).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Scans one batch for deadlines, and deletes one batch of expired keys, each for one turn at most. Returns the time
+    /// until there is more to do.
+    pub(in crate::store) fn expire_due(&self, turn: Turn) -> Duration {
+        if !self.lifetimes.ttls().is_used() || !self.settings.evicts {
+            return Duration::MAX;
+        }
+        let looks_on = self.lifetimes.scan_for_deadlines(turn);
+        if self.expire_some(turn.again()) || looks_on {
+            return Duration::ZERO;
+        }
+        let next = self.index.lock().deadlines.next();
+        next.map_or(Duration::MAX, |turn| time_between(Timespec::now(), turn))
+    }
+
+    /// Deletes one batch of expired keys, the earliest first. Returns whether more may be due.
+    fn expire_some(&self, turn: Turn) -> bool {
+        let now = Timespec::now();
+        let due = self.index.lock().deadlines.due(now, limits::EXPIRED_AT_ONCE);
+        let _batch = self.records.batch_evictions();
+        for id in &due {
+            let closed = {
+                let index = self.index.lock();
+                index.linked(*id).is_ok_and(|node| index.is_closed(node.tenant))
+            };
+            // Skip a tenant whose fence is closed, since its removal deletes the key. `Busy` only means that the store is
+            // stopping, so it is not logged.
+            if !closed
+                && let Err(e) = self.evict(*id, Reason::Expired)
+                && e.kind() != Kind::Busy
+            {
+                log::warn!("cannot delete an expired key: {e}");
+            }
+            let until = Timespec { sec: now.sec.saturating_add(limits::EXPIRE_AGAIN_SECONDS), ..now };
+            self.index.lock().deadlines.postpone(*id, now, until);
+            if turn.is_over() {
+                return true;
+            }
+        }
+        due.len() == limits::EXPIRED_AT_ONCE
+    }
+}
