@@ -16,6 +16,7 @@ use crate::store::counting::shared::HasCounters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
 use crate::store::epoch::home::TenantEpoch;
+use crate::store::eviction::Evicting;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
 use crate::store::lifetimes::Lifetimes;
@@ -45,6 +46,7 @@ use crate::store::{Event, Outline};
 pub struct Store {
     pub(super) removing: Arc<Removing>,
     pub(super) capacity: Arc<Capacity>,
+    pub(super) evicting: Arc<Evicting>,
     pub(super) lifetimes: Arc<Lifetimes>,
     pub(super) meter: Arc<SpaceMeter>,
     pub(super) quotas: Arc<Quotas>,
@@ -69,7 +71,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { removing, capacity, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { meter, horizon, settings, root });
+tables!(Store { removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -121,11 +123,13 @@ impl Store {
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
         let lifetimes = Arc::new(Lifetimes::new(&base, &records, &quotas, &meter)?);
-        let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &lifetimes));
+        let evicting = Arc::new(Evicting::new(&base, &records, &quotas, &meter, &lifetimes));
+        let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &evicting));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
         let store = Arc::new(Store {
             removing,
             capacity,
+            evicting,
             lifetimes,
             meter,
             quotas,
@@ -169,6 +173,10 @@ impl Store {
 
     pub(crate) fn lifetimes(&self) -> &Arc<Lifetimes> {
         &self.lifetimes
+    }
+
+    pub(crate) fn evicting(&self) -> &Arc<Evicting> {
+        &self.evicting
     }
 
     pub(crate) fn capacity(&self) -> &Arc<Capacity> {
@@ -247,7 +255,7 @@ impl Store {
         let file = match create() {
             // A mount asks for this file before its keeper runs.
             Err(e) if e.is_full_disk() => {
-                self.capacity().keep();
+                self.evicting().keep();
                 create()?
             }
             created => created?,
@@ -369,7 +377,7 @@ impl Store {
     /// Evicts until usage is at most `percent` of the quota, for the control file's `evict`. Returns the
     /// number of evicted keys.
     pub fn evict_to_percent(&self, percent: u8) -> u64 {
-        self.capacity().evict_to_percent(percent)
+        self.evicting().evict_to_percent(percent)
     }
 
     /// Applies a mount's `--size` and `--min-free`, and the quota that it has kept.
@@ -397,11 +405,6 @@ impl Store {
     /// call fails, and a value that would outgrow the quota is evicted.
     pub fn room_to_edit(&self, id: NodeId, file: &File, end: u64) -> Result<()> {
         self.capacity().room_to_edit(id, file, end, false)
-    }
-
-    /// Like [`Store::room_to_edit`], after [`Store::grant`].
-    pub(crate) fn room_to_write_edited(&self, id: NodeId, file: &File, end: u64) -> Result<()> {
-        self.capacity().room_to_edit(id, file, end, self.grant(id, file, end)?)
     }
 
     /// Checks that a value has survived being edited in place. If an edit made the value outgrow the quota, evicts the
@@ -478,7 +481,7 @@ impl Store {
     /// while the disk has failed, since the name may then belong to a value that is only hidden.
     pub fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         self.disk.health().require_working()?;
-        self.capacity().give_way(parent, name)
+        self.evicting().give_way(parent, name)
     }
 
     /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own

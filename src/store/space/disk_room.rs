@@ -4,15 +4,15 @@
 use std::time::{Duration, Instant};
 
 use super::Capacity;
-use super::admission::{DiskRoom, DiskStep};
-use super::relief::RoomFor;
-use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::scope::Scope;
 use crate::store::disk::free_space::{free_floor, nearly_full_bytes};
+use crate::store::eviction::admission::{DiskRoom, DiskStep};
+use crate::store::eviction::relief::RoomFor;
+use crate::store::eviction::victims::Evictor;
 use crate::store::quotas::limit::Limit;
 
 /// The least time between two log messages about writes that `--min-free` refused.
@@ -98,7 +98,7 @@ impl Capacity {
         self.quotas.wake_keeper();
         self.quotas.sample_disk(0)?;
         for attempt in 0..limits::ROOM_TRIES {
-            let has_freed = self.evict_keys(1 << attempt, by) > 0 || self.prune_shards() > 0;
+            let has_freed = self.evicting.evict_keys(1 << attempt, by) > 0 || self.prune_shards() > 0;
             if !self.disk.is_at_min_free_inodes() {
                 return Ok(());
             }
@@ -212,7 +212,7 @@ impl Capacity {
         let index = self.index.lock();
         let level = self.quotas.level(&index, Limit::DiskBytes).with_room(&index, room, most);
         drop(index);
-        self.evict_to(self.unless_futile(level, purpose), by).keys
+        self.evicting.evict_to(self.evicting.unless_futile(level, purpose), by).keys
     }
 
     /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries:
@@ -229,7 +229,7 @@ impl Capacity {
                     if let Err(e) = self.quotas.sample_disk(0) {
                         log::debug!("evicting by an earlier sample of the disk: {e}");
                     }
-                    let evicted = self.evict_keys(1 << attempt, Evictor::writer(tenant, None));
+                    let evicted = self.evicting.evict_keys(1 << attempt, Evictor::writer(tenant, None));
                     if self.prune_shards() == 0 && evicted == 0 {
                         return Err(e);
                     }

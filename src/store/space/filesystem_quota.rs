@@ -17,11 +17,11 @@
 //! - A store that is above an XFS quota evicts at its start, until it can write.
 
 use super::Capacity;
-use super::admission::End;
-use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Result};
+use crate::store::eviction::admission::End;
+use crate::store::eviction::victims::Evictor;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::quotas::limit::{Level, Limit};
@@ -115,7 +115,7 @@ impl Capacity {
         let used = limit.used(&self.index.lock());
         let part = (used / FREED_SHARE).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
-        let evicted = self.evict_to(Level { limit, size: target, target }, by);
+        let evicted = self.evicting.evict_to(Level { limit, size: target, target }, by);
         // The victims of other evictors may have been enough.
         let has_evicted = evicted.keys > 0 || evicted.end == End::Enough && used > target;
         if has_evicted {

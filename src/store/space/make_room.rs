@@ -1,12 +1,14 @@
 //! Makes room for a put, by the steps that `admission.rs` decides on.
 
 use super::Capacity;
-use super::admission::{End, Remedy, Reserve, Room, Sequel, level_to_evict_for, next_step, sequel};
 use super::queued::Queued;
-use super::relief::RoomFor;
-use super::victims::Evictor;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
+use crate::store::eviction::admission::{
+    End, Remedy, Reserve, Room, Sequel, level_to_evict_for, next_step, sequel,
+};
+use crate::store::eviction::relief::RoomFor;
+use crate::store::eviction::victims::Evictor;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::Place;
@@ -45,7 +47,10 @@ impl Capacity {
                 None => {
                     let level = level_to_evict_for(&rooms, room);
                     let by = Evictor::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
-                    (level, self.evict_to(self.unless_futile(level, RoomFor::Writing), by).end)
+                    (
+                        level,
+                        self.evicting.evict_to(self.evicting.unless_futile(level, RoomFor::Writing), by).end,
+                    )
                 }
             };
             match sequel(level.limit, end) {
@@ -86,10 +91,12 @@ impl Capacity {
     /// Returns whether a remedy cannot help. It blocks for nothing, so any close can ask it.
     fn is_sure_to_fail(&self, room: &Room, remedy: Remedy, put: Put, adds: Usage) -> bool {
         match remedy {
-            Remedy::Evict => room.level.limit == Limit::MaxKeys && self.is_out_of_keys(room.level, put, adds),
+            Remedy::Evict => {
+                room.level.limit == Limit::MaxKeys && self.evicting.is_out_of_keys(room.level, put, adds)
+            }
             Remedy::TakeSurplus { bytes } => {
-                self.choose_surplus(put, bytes, room.used) == Err(End::Lacking)
-                    && self.tenant_with_most_empty_directories(room.level.limit).is_none()
+                self.evicting.choose_surplus(put, bytes, room.used) == Err(End::Lacking)
+                    && self.evicting.tenant_with_most_empty_directories(room.level.limit).is_none()
             }
             Remedy::Wait | Remedy::ReclaimDirectories { .. } => false,
             Remedy::Refuse => true,
@@ -98,11 +105,11 @@ impl Capacity {
 
     /// Does what a remedy needs before an ordinary eviction. Returns `None` if the put may go on to that.
     fn clear_the_way(&self, room: &Room, remedy: Remedy, put: Put, place: Place) -> Option<End> {
-        let reclaim = || self.reclaim_directories_for_room(room.level.limit);
+        let reclaim = || self.evicting.reclaim_directories_for_room(room.level.limit);
         match remedy {
-            Remedy::TakeSurplus { bytes } => match self.choose_surplus(put, bytes, room.used) {
+            Remedy::TakeSurplus { bytes } => match self.evicting.choose_surplus(put, bytes, room.used) {
                 Err(End::Lacking) if reclaim() => Some(End::Enough),
-                victims => victims.map(|victims| self.evict_surplus(victims, place)).err(),
+                victims => victims.map(|victims| self.evicting.evict_surplus(victims, place)).err(),
             },
             Remedy::Wait => Some(End::RoomComes),
             Remedy::ReclaimDirectories { .. } if reclaim() => Some(End::Enough),

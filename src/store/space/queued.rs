@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::admission::{Room, awaits_another, deadline, steps_back};
+use crate::store::eviction::admission::{Room, awaits_another, deadline, steps_back};
 use crate::store::index::Index;
 use crate::store::index::check::{Checked, Guard};
 use crate::store::index::tenant_entry::Usage;

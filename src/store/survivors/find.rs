@@ -135,7 +135,7 @@ impl Survivors<'_> {
                 place.key,
                 home.tenant
             );
-            self.store.capacity().evict(id, Reason::Overgrown)?;
+            self.store.evicting().evict(id, Reason::Overgrown)?;
         }
         Ok(())
     }

@@ -123,7 +123,7 @@ fn keys_leave_their_bucket_one_by_one() {
     let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
     bench.unlink(tenant_a, b"one").unwrap();
     assert!(!holds(dir.path(), b"first of a") && holds(dir.path(), b"first of b"));
-    bench.capacity().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
+    bench.evicting().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
     put_in(&bench, tenant_b, b"one", b"new of b").unwrap();
     bench.migrate(id_of(&bench, "b", b"two")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
@@ -160,7 +160,7 @@ fn a_value_that_is_open_is_read_to_its_end() {
         }
     };
     let (one, three) = (open(b"one"), open(b"three"));
-    bench.capacity().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
+    bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
     assert_eq!((one(), get_of(&bench, "a", b"one")), (b"first of a".to_vec(), None));
     let removal = of_tenant("a", 1);
     bench.prove_ownership(&removal.scope).unwrap();
@@ -184,7 +184,7 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     let open = [(&b"two"[..], &[b'B'; 20_000][..]), (b"four", b"fourth of b")].map(|(key, value)| {
         let id = id_of(&bench, "b", key);
         let open = bench.open_value(id, None).unwrap().unwrap();
-        assert!(bench.capacity().evict(id, Reason::Command).unwrap());
+        assert!(bench.evicting().evict(id, Reason::Command).unwrap());
         (open, value)
     });
     remove(&bench, &of_tenant("a", 1));
@@ -227,7 +227,7 @@ fn buckets_count_and_are_evicted_to_fit() {
     write_bucket(dir.path(), 1, &values);
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let bench = Bench::new(StoreSettings { quota, ..attaching(dir.path(), &[]) });
-    bench.capacity().evict_down_to(1 << 20);
+    bench.evicting().evict_down_to(1 << 20);
     let (used, left, _) = bench.usage(None);
     assert!(left > 40 && left < 60 && used <= 1 << 20, "{left} keys, {used} bytes");
     assert!(allocated(dir.path()) < (1 << 20) + 50_000, "{} bytes", allocated(dir.path()));
@@ -288,7 +288,7 @@ mod crashes {
         let count = Arc::clone(&indexes);
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
-            (bench.capacity().evict_keys(60, Evictor::Keeper), indexes.load(Ordering::Relaxed)),
+            (bench.evicting().evict_keys(60, Evictor::Keeper), indexes.load(Ordering::Relaxed)),
             (60, 1)
         );
         assert!(allocated(dir.path()) < 50 * 20_000 + 40 * 8192);
@@ -305,10 +305,10 @@ mod crashes {
         let (_scenario, tenant_a) = (FailScenario::setup(), bench.tenant_node(&tenant("a")).unwrap());
         fail::cfg("bucket.index", "return").unwrap();
         let batch = bench.records().batch_evictions();
-        assert!(bench.capacity().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
+        assert!(bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(
-            bench.capacity().evict_keys(1, Evictor::Keeper),
+            bench.evicting().evict_keys(1, Evictor::Keeper),
             0,
             "nothing more is given up while no space comes of it"
         );
@@ -330,7 +330,7 @@ mod crashes {
             fail::cfg(step, "return(enospc)").unwrap();
             let before = allocated(dir.path());
             bench.unlink(bench.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
-            assert!(bench.capacity().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
+            assert!(bench.evicting().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
             assert!(allocated(dir.path()) < before - 20_000);
             bench.reopen();
             assert_eq!((get_of(&bench, "a", b"one"), get_of(&bench, "a", b"three")), (None, None));

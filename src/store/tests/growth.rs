@@ -184,13 +184,13 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.stop_keeper();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.capacity().evict_keys(1, Evictor::Keeper), 1);
+    assert_eq!(bench.evicting().evict_keys(1, Evictor::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.capacity().evict_keys(1, Evictor::Keeper), 0);
+    assert_eq!(bench.evicting().evict_keys(1, Evictor::Keeper), 0);
     bench.sound();
 }
 
@@ -289,7 +289,7 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     bench.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
-    bench.capacity().expire_due(Turn::endless());
+    bench.evicting().expire_due(Turn::endless());
     assert_eq!((names(&bench), bench.writes.edited().len()), (vec!["log".to_owned()], 1));
 }
 

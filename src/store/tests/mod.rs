@@ -17,7 +17,7 @@ use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::Scope;
-use crate::store::space::victims::Evictor;
+use crate::store::eviction::victims::Evictor;
 use crate::store::threads::turn::Turn;
 use crate::sync::{Mutex, MutexGuard};
 

@@ -26,7 +26,7 @@ fn the_records_of_a_tenant_stay_known() {
     let sub = bench.child(dir, b"sub").unwrap();
     bench.remove_dir(sub, b"empty").unwrap();
     bench.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.capacity().evict_keys(3, Evictor::Keeper) > 0);
+    assert!(bench.evicting().evict_keys(3, Evictor::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);

@@ -675,7 +675,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
     bench.stop_keeper();
     let entries = || {
-        bench.capacity().keep();
+        bench.evicting().keep();
         bench.index.lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
@@ -713,7 +713,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));
             bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
-        bench.capacity().keep();
+        bench.evicting().keep();
         assert!(bench.index.lock().tenants.len() <= 3);
         bench.sound();
     }

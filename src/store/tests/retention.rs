@@ -67,11 +67,11 @@ fn a_time_to_live_waits_for_the_end_of_the_retention() {
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(10)).unwrap();
     let mtime = SetTime::At(Timespec { sec: 1000, nsec: 0 });
     bench.set_attr(id, &SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime }).unwrap();
-    while bench.capacity().expire_due(Turn::endless()).is_zero() {}
+    while bench.evicting().expire_due(Turn::endless()).is_zero() {}
     assert!(get(&bench, b"a").is_some());
     wait(&bench, HOUR + 1);
     assert_eq!(bench.set_retention(id, HOUR).unwrap_err().kind(), Kind::NotFound);
-    bench.capacity().expire_due(Turn::endless());
+    bench.evicting().expire_due(Turn::endless());
     assert_eq!(names(&bench), [""; 0]);
 }
 
@@ -161,7 +161,7 @@ fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
         let (values, refusal) = if of_tenant { (13, Kind::TenantQuota) } else { (17, Kind::NoSpace) };
         assert_eq!(put(&bench, b"too large", &VALUE.repeat(values)).unwrap_err().kind(), refusal);
-        bench.capacity().keep();
+        bench.evicting().keep();
         assert_eq!(names(&bench).len(), retained);
         bench.sound();
     }

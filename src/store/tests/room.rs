@@ -153,7 +153,7 @@ fn a_quota_below_what_is_pinned_is_refused() {
     }
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&default).unwrap().quota_bytes), (256 * KIB, None));
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
-    bench.capacity().keep();
+    bench.evicting().keep();
     assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
@@ -321,7 +321,7 @@ fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.usage(None).1, inline()), (98, 4));
-    bench.capacity().keep();
+    bench.evicting().keep();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one && bench.usage(None).0 <= 40 * one);
     put_in(&bench, node, b"z", &VALUE).unwrap();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one);
@@ -382,7 +382,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
     bench.set_tenant_quota(&tenant("t"), Some(64 * KIB)).unwrap();
-    bench.capacity().keep();
+    bench.evicting().keep();
     assert_eq!((names(&bench).len(), bench.usage(Some(&tenant("t"))).1), (4, 1));
     bench.sound();
 }
@@ -512,7 +512,7 @@ fn the_watermarks_leave_what_was_published_last() {
             bench.touch(id, None);
         }
         put(&bench, b"large", &[1; 400 * 1024]).unwrap();
-        bench.capacity().keep();
+        bench.evicting().keep();
         let left = names(&bench);
         assert!(left.iter().any(|name| name == "large"), "{policy:?}: {left:?}");
         assert!(bench.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");
@@ -528,7 +528,7 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
     bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();
-    bench.capacity().keep();
+    bench.evicting().keep();
     assert!(bench.child(node, b"only").is_some());
 }
 
@@ -556,6 +556,6 @@ fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
     let victims = [b"a", b"b", b"c"].map(|name| bench.child(default_dir(&bench), name).unwrap());
     pin(&bench, b"a");
     let _edit = bench.begin_edit(victims[1]).unwrap().unwrap();
-    assert_eq!(victims.map(|id| bench.capacity().evict(id, Reason::Quota).unwrap()), [false, false, true]);
+    assert_eq!(victims.map(|id| bench.evicting().evict(id, Reason::Quota).unwrap()), [false, false, true]);
     assert_eq!(names(&bench), ["a", "b"]);
 }

@@ -232,7 +232,7 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
         }
         assert_eq!(store.counters.evicted_keys() - before, 1);
         assert_whole(&store);
-        store.capacity().evict_down_to(0);
+        store.evicting().evict_down_to(0);
     });
 }
 
@@ -253,7 +253,7 @@ fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
             put.join().unwrap().unwrap();
         }
         assert_whole(&store);
-        store.capacity().evict_down_to(0);
+        store.evicting().evict_down_to(0);
     });
 }
 
@@ -262,7 +262,7 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
     explore(1000, move || {
-        puts_beside_eviction(&store, |store| _ = store.capacity().evict_keys(1, Evictor::Keeper))
+        puts_beside_eviction(&store, |store| _ = store.evicting().evict_keys(1, Evictor::Keeper))
     });
 }
 
@@ -493,7 +493,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| read_beside(store, from, b"c")),
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.unlink(from, b"b"))),
-            beside(&store, move |store| _ = store.capacity().evict_keys(1, Evictor::Keeper)),
+            beside(&store, move |store| _ = store.evicting().evict_keys(1, Evictor::Keeper)),
         ];
         store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());

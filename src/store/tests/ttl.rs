@@ -56,7 +56,7 @@ fn lives(store: &Store, id: NodeId) -> bool {
 /// Runs the keeper's expiry until nothing is due. Returns the time until its next round.
 fn keep(store: &Store) -> Duration {
     for _ in 0..1_000 {
-        let next = store.capacity().expire_due(Turn::endless());
+        let next = store.evicting().expire_due(Turn::endless());
         if next > Duration::ZERO {
             return next;
         }
@@ -100,7 +100,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     ttl_of_default(&bench, Some(100));
     let first = bench.child(default_dir(&bench), b"k1").unwrap();
     assert!(!lives(&bench, first));
-    assert_eq!(bench.capacity().expire_due(Turn::endless()), Duration::ZERO, "it goes over them in parts");
+    assert_eq!(bench.evicting().expire_due(Turn::endless()), Duration::ZERO, "it goes over them in parts");
     keep(&bench);
     assert_eq!((names(&bench).len(), expired(&bench)), (many / 2, many as u64 / 2));
     // Shorten the tenant's time to live, then lengthen it, then remove it.

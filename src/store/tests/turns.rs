@@ -31,7 +31,7 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 13);
     let mut keys = Vec::new();
-    while bench.capacity().keep_in_turns(shortest()) {
+    while bench.evicting().keep_in_turns(shortest()) {
         keys.push(names(&bench).len());
     }
     assert_eq!(keys, [12, 11, 10, 9, 8]);
@@ -41,9 +41,9 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
 fn an_eviction_ends_when_the_quota_is_raised() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 16);
-    assert!(bench.capacity().keep_in_turns(shortest()));
+    assert!(bench.evicting().keep_in_turns(shortest()));
     bench.quotas().set_quota(DiskAmount::Bytes(2048 * KIB)).unwrap();
-    assert!(!bench.capacity().keep_in_turns(shortest()));
+    assert!(!bench.evicting().keep_in_turns(shortest()));
     assert_eq!(names(&bench).len(), 15);
 }
 
@@ -56,7 +56,7 @@ fn tenants_above_their_watermarks_take_turns() {
         put_values(&bench, dir, 6);
     }
     for _ in 0..2 {
-        assert!(bench.capacity().keep_in_turns(shortest()));
+        assert!(bench.evicting().keep_in_turns(shortest()));
     }
     assert_eq!(["a", "b"].map(|name| bench.usage(Some(&tenant(name))).1), [5, 5]);
 }
@@ -72,7 +72,7 @@ fn expiry_goes_on_in_later_turns() {
     }
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(100)).unwrap();
     for left in [2, 1, 0] {
-        assert_eq!(bench.capacity().expire_due(shortest()), Duration::ZERO);
+        assert_eq!(bench.evicting().expire_due(shortest()), Duration::ZERO);
         assert_eq!(bench.usage(None).1, left);
     }
 }

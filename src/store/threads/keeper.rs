@@ -37,20 +37,20 @@ impl Store {
                     continue;
                 }
                 let mut next_round = store.lifetimes().end_due_retentions(Turn::begin());
-                next_round = next_round.min(store.capacity().expire_due(Turn::begin()));
+                next_round = next_round.min(store.evicting().expire_due(Turn::begin()));
                 next_round = next_round.min(store.meter().recount_due(Turn::begin()));
                 let mut is_work_left = false;
                 if Instant::now() >= directories_due {
                     store.quotas().follow_disk_size();
                     store.retry_misfits();
                     memory.look(&store);
-                    is_work_left = store.capacity().reclaim_directories(Turn::begin());
+                    is_work_left = store.evicting().reclaim_directories(Turn::begin());
                     if !is_work_left {
                         directories_due = Instant::now() + limits::DIRECTORY_POLL;
                     }
                 }
                 is_work_left |= store.records().probe_deleted_in_turn(Turn::begin());
-                is_work_left |= store.capacity().keep_in_turns(Turn::begin());
+                is_work_left |= store.evicting().keep_in_turns(Turn::begin());
                 store.advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::begin());
                 store.disk.shards().close_when_due(Instant::now());
                 store.disk.drop_ready_files(false);

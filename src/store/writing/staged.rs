@@ -14,11 +14,11 @@ use crate::store::disk::ready_files::ReadyFile;
 use crate::store::disk::user_attributes::copy_attributes;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
+use crate::store::eviction::victims::Evictor;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::open_writes::StagedState;
 use crate::store::quotas::reservation::HeldRoom;
 use crate::store::space::growth::Allocation;
-use crate::store::space::victims::Evictor;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PublishProgress {

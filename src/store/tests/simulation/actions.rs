@@ -227,10 +227,10 @@ impl World<'_> {
             Op::Background => {
                 store.sample_writes();
                 store.disk.drop_ready_files(true);
-                store.capacity().expire_due(Turn::endless());
+                store.evicting().expire_due(Turn::endless());
                 store.advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::endless());
-                store.capacity().reclaim_directories(Turn::endless());
-                store.capacity().keep();
+                store.evicting().reclaim_directories(Turn::endless());
+                store.evicting().keep();
                 store.survivors().look_at_open_files();
                 Ok(())
             }

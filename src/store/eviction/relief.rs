@@ -13,7 +13,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Capacity;
+use super::Evicting;
 use crate::config::limits;
 use crate::store::disk::free_space::free_floor;
 use crate::store::quotas::limit::{Level, Limit};
@@ -96,17 +96,17 @@ impl Relief {
 
 /// The purpose of an eviction for disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RoomFor {
+pub(in crate::store) enum RoomFor {
     /// Room for values of unknown length that are being written or will be written next.
     Writing,
     /// Room for a known amount that a program allocates at once.
     Allocation,
 }
 
-impl Capacity {
+impl Evicting {
     /// Returns `level` with its target raised, if need be, so that eviction stops once it no longer relieves the disk.
     /// Only the limits on the disk's bytes and inodes are affected.
-    pub(super) fn unless_futile(&self, level: Level, room: RoomFor) -> Level {
+    pub(in crate::store) fn unless_futile(&self, level: Level, room: RoomFor) -> Level {
         let used = level.limit.used(&self.index.lock());
         let most = match level.limit {
             Limit::DiskBytes if used > level.target => self.relieving_bytes(room),

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use super::Capacity;
+use super::Evicting;
 use super::admission::End;
 use super::relief::RoomFor;
 use super::victims::Evictor;
@@ -24,7 +24,7 @@ pub(super) struct Unfinished {
 
 tables!(Unfinished { evictions });
 
-impl Capacity {
+impl Evicting {
     /// Brings each limit that is above its high watermark down to the low one, however long that takes.
     pub(in crate::store) fn keep(&self) {
         self.keep_in_turns(Turn::endless());

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Capacity;
+use super::Evicting;
 use crate::error::{Error, Result};
 use crate::os::Timespec;
 use crate::store::counters::Reason;
@@ -12,14 +12,14 @@ use crate::store::index::{Node, NodeId};
 use crate::store::records::lookup::LockedKey;
 use crate::store::report::errors::About;
 
-impl Capacity {
+impl Evicting {
     /// Evicts one value, and returns whether it did. If the value has changed since it was chosen, it is kept and the
     /// result is `false`.
     pub(in crate::store) fn evict(&self, id: NodeId, reason: Reason) -> Result<bool> {
         self.evict_for(id, reason, false)
     }
 
-    /// Like [`Capacity::evict`]. If a client's operation `waited` for the eviction, the counters record it as an inline
+    /// Like [`Evicting::evict`]. If a client's operation `waited` for the eviction, the counters record it as an inline
     /// eviction.
     pub(super) fn evict_for(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
         let Ok((tenant_epoch, _)) = self.records.locate(id) else { return Ok(false) };

@@ -3,14 +3,14 @@
 //! A quota and `--max-keys` must be met, so they take what they lack. A short disk may be another program's doing, and
 //! lack any amount. There a publication only takes the place of as much as it adds.
 
-use super::Capacity;
+use super::Evicting;
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::quotas::limit::Limit;
 
 /// What one publication may still evict from its tenant's reserve, for one limit.
 pub(super) struct Swap<'a> {
-    capacity: &'a Capacity,
+    evicting: &'a Evicting,
     tenant: u32,
     limit: Limit,
     /// In the limit's unit.
@@ -19,7 +19,7 @@ pub(super) struct Swap<'a> {
 
 impl<'a> Swap<'a> {
     /// `short` is by how much the limit is exceeded, with the value.
-    pub(super) fn new(capacity: &'a Capacity, tenant: u32, limit: Limit, adds: Usage, short: u64) -> Self {
+    pub(super) fn new(evicting: &'a Evicting, tenant: u32, limit: Limit, adds: Usage, short: u64) -> Self {
         let left = match limit {
             _ if limit.of(adds) == 0 => 0,
             // The search within a tenant has covered its reserve already.
@@ -28,14 +28,14 @@ impl<'a> Swap<'a> {
             Limit::Inodes => adds.keys,
             Limit::DiskBytes => {
                 // One block is for what the store's own directories grow.
-                let (mut credits, needs) = (capacity.swap_credits.lock(), adds.bytes + BLOCK_BYTES);
+                let (mut credits, needs) = (evicting.swap_credits.lock(), adds.bytes + BLOCK_BYTES);
                 // A credit ends with the shortage that it has lessened.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
                 credits.extend((credit > needs).then(|| (tenant, credit - needs)));
                 needs.saturating_sub(credit)
             }
         };
-        Swap { capacity, tenant, limit, left }
+        Swap { evicting, tenant, limit, left }
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -46,13 +46,13 @@ impl<'a> Swap<'a> {
     pub(super) fn note_evicted(&mut self, bytes: u64) {
         let freed = self.limit.of(Usage { bytes, keys: 1 });
         if self.limit == Limit::DiskBytes && freed > self.left {
-            *self.capacity.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
+            *self.evicting.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
         }
         self.left = self.left.saturating_sub(freed);
     }
 }
 
-impl Capacity {
+impl Evicting {
     /// Ends the credit of a deleted tenant, whose number another one may get.
     pub(in crate::store) fn forget_tenant(&self, number: u32) {
         self.swap_credits.lock().remove(&number);

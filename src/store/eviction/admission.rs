@@ -15,28 +15,28 @@ use crate::store::quotas::limit::{Level, Limit};
 
 /// One limit, as a put finds it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
-    pub(super) level: Level,
-    pub(super) used: u64,
+pub(in crate::store) struct Room {
+    pub(in crate::store) level: Level,
+    pub(in crate::store) used: u64,
     /// What the put adds, in the limit's unit.
-    pub(super) adds: u64,
-    pub(super) standing: Standing,
+    pub(in crate::store) adds: u64,
+    pub(in crate::store) standing: Standing,
     /// What is in the put's way. It is missing if the limit is no quota, or if nothing is in the way.
-    pub(super) tally: Option<Tally>,
+    pub(in crate::store) tally: Option<Tally>,
     /// The reserve within which the put may pass this limit.
-    pub(super) reserve: Option<Reserve>,
+    pub(in crate::store) reserve: Option<Reserve>,
 }
 
 /// The writer's reserve, and what is in the put's way within its tenant.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reserve {
-    pub(super) bytes: u64,
-    pub(super) tally: Tally,
+pub(in crate::store) struct Reserve {
+    pub(in crate::store) bytes: u64,
+    pub(in crate::store) tally: Tally,
 }
 
 /// What a put does about a limit that has no room for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Remedy {
+pub(in crate::store) enum Remedy {
     Evict,
     /// The put evicts only if it finds so many bytes in whole keys above other tenants' reserves.
     TakeSurplus {
@@ -52,7 +52,7 @@ pub(super) enum Remedy {
 
 /// How an eviction has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(in crate::store) enum End {
     /// Usage is down to the target.
     Enough,
     /// Keys that cannot be evicted hold the limit, and the writer may pass it: it is within its reserve, or those keys are retained.
@@ -66,7 +66,7 @@ pub(super) enum End {
 
 /// What a put does after it has tried a remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sequel {
+pub(in crate::store) enum Sequel {
     LookAgain,
     /// The put goes on without this limit, and the keeper evicts the rest.
     Pass,
@@ -77,19 +77,19 @@ pub(super) enum Sequel {
 
 /// The disk, as an allocation finds it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DiskRoom {
+pub(in crate::store) struct DiskRoom {
     /// The bytes that must be freed before the allocation.
-    pub(super) lacking: u64,
-    pub(super) evictable: u64,
+    pub(in crate::store) lacking: u64,
+    pub(in crate::store) evictable: u64,
     /// The evicted bytes that the filesystem does not show as free yet.
-    pub(super) coming: u64,
+    pub(in crate::store) coming: u64,
     /// Whether the allocation would leave less free than the store's floor.
-    pub(super) passes_floor: bool,
+    pub(in crate::store) passes_floor: bool,
 }
 
 /// What an allocation does about the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiskStep {
+pub(in crate::store) enum DiskStep {
     Evict,
     /// The allocation goes ahead once the coming bytes have made enough room.
     Await,
@@ -98,7 +98,7 @@ pub(super) enum DiskStep {
 
 impl DiskRoom {
     /// An allocation evicts only if that alone can make its room, and fails only if the coming bytes cannot help either.
-    pub(super) fn next_step(self) -> DiskStep {
+    pub(in crate::store) fn next_step(self) -> DiskStep {
         if self.lacking > self.evictable.saturating_add(self.coming) {
             DiskStep::Refuse
         } else if self.lacking <= self.evictable && self.passes_floor {
@@ -117,7 +117,7 @@ pub(super) fn lacking(used: u64, target: u64, adds: u64, standing: Standing) -> 
 }
 
 impl Room {
-    pub(super) fn is_lacking(&self) -> bool {
+    pub(in crate::store) fn is_lacking(&self) -> bool {
         lacking(self.used, self.level.target, self.adds, self.standing) > 0
     }
 
@@ -141,7 +141,7 @@ impl Room {
 }
 
 /// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
-pub(super) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool) -> Option<(&Room, Remedy)> {
+pub(in crate::store) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool) -> Option<(&Room, Remedy)> {
     for obstacle in Obstacle::FIRMEST_FIRST {
         let mut blocked = rooms.iter().filter(|room| room.missing_bytes(bytes, obstacle) > 0);
         let room = match obstacle {
@@ -165,13 +165,13 @@ pub(super) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool) -> Option
 
 /// The limit to evict for, after [`next_step`] has chosen `room`. What a tenant frees for its own quota counts for the
 /// store too, so the first limit that lacks room comes first.
-pub(super) fn level_to_evict_for(rooms: &[Room], room: &Room) -> Level {
+pub(in crate::store) fn level_to_evict_for(rooms: &[Room], room: &Room) -> Level {
     rooms.iter().find(|room| room.is_lacking()).unwrap_or(room).level
 }
 
 /// A put may pass a limit of the disk, which is set below the disk's real capacity. It may also pass the store's quota
 /// if it is within its reserve, and any limit that only retained keys keep from its target.
-pub(super) fn sequel(limit: Limit, end: End) -> Sequel {
+pub(in crate::store) fn sequel(limit: Limit, end: End) -> Sequel {
     match end {
         _ if limit.is_of_disk() => Sequel::Pass,
         End::MayPass => Sequel::Pass,
@@ -183,13 +183,13 @@ pub(super) fn sequel(limit: Limit, end: End) -> Sequel {
 
 /// Whether a put that sleeps under `limit` waits for the deletion of a victim, or for an earlier put, whose failure
 /// would free room.
-pub(super) fn awaits_another(limit: Limit, rooms: &[Room], is_deleting: bool) -> bool {
+pub(in crate::store) fn awaits_another(limit: Limit, rooms: &[Room], is_deleting: bool) -> bool {
     is_deleting || rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0)
 }
 
 /// Whether a put that is about to be refused gives up its place instead. A later overwrite keeps its old value from
 /// eviction, so the put may need it to end first.
-pub(super) fn steps_back(
+pub(in crate::store) fn steps_back(
     place: Place,
     mut overwrites: impl Iterator<Item = Place>,
     has_stepped_back: bool,
@@ -199,7 +199,7 @@ pub(super) fn steps_back(
 
 /// When a sleeping put fails. Its time begins anew whenever it or an earlier put comes closer to its room, which
 /// happens only a limited number of times. It has longer while it [`awaits_another`].
-pub(super) fn deadline(
+pub(in crate::store) fn deadline(
     first_slept_at: Instant,
     advanced_at: Option<Instant>,
     awaits_another: bool,

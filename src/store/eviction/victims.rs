@@ -9,7 +9,7 @@
 
 use std::time::Instant;
 
-use super::Capacity;
+use super::Evicting;
 use super::admission::{End, lacking};
 use super::swap::Swap;
 use crate::at_once::may_block;
@@ -75,7 +75,7 @@ impl Evictor {
 
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
 pub(super) struct Victim<'a> {
-    capacity: &'a Capacity,
+    evicting: &'a Evicting,
     pub(super) id: NodeId,
     bytes: u64,
     is_from_reserve: bool,
@@ -83,33 +83,33 @@ pub(super) struct Victim<'a> {
 
 impl<'a> Victim<'a> {
     fn claim(
-        capacity: &'a Capacity,
+        evicting: &'a Evicting,
         index: &mut Index,
         id: NodeId,
         is_from_reserve: bool,
         place: Place,
     ) -> Self {
         index.departures.victims.insert(id, place);
-        Victim { capacity, id, bytes: index.counted_bytes(id), is_from_reserve }
+        Victim { evicting, id, bytes: index.counted_bytes(id), is_from_reserve }
     }
 }
 
 impl Drop for Victim<'_> {
     fn drop(&mut self) {
-        let mut index = self.capacity.index.lock();
+        let mut index = self.evicting.index.lock();
         index.departures.victims.remove(&self.id);
         if index.linked(self.id).is_ok() {
             // The key was spared, so another put may choose it.
             index.waiting.wake(None);
         }
         drop(index);
-        self.capacity.departed.notify_all();
+        self.evicting.departed.notify_all();
     }
 }
 
 /// The victims of one eviction.
 pub(super) struct Victims<'a> {
-    capacity: &'a Capacity,
+    evicting: &'a Evicting,
     level: Level,
     by: Evictor,
     payers: Vec<u32>,
@@ -137,30 +137,30 @@ enum Choice {
 }
 
 impl<'a> Victims<'a> {
-    pub(super) fn new(capacity: &'a Capacity, level: Level, by: Evictor) -> Self {
-        let index = capacity.index.lock();
-        let payers = capacity.over_their_share(&index, level);
+    pub(super) fn new(evicting: &'a Evicting, level: Level, by: Evictor) -> Self {
+        let index = evicting.index.lock();
+        let payers = evicting.over_their_share(&index, level);
         let is_bounded = level.limit.is_of_disk() || by == Evictor::Command;
         let most = if is_bounded { level.lacking(&index) } else { u64::MAX };
-        Victims { capacity, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
+        Victims { evicting, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
     }
 
     /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors, but not
     /// beyond the end of `turn`.
     pub(super) fn choose(&mut self, turn: Turn) -> Result<Victim<'a>, End> {
-        let capacity = self.capacity;
+        let evicting = self.evicting;
         let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_WAIT);
         // Without a victim, an evictor waits only for those that are leaving now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
-            let mut index = capacity.index.lock();
+            let mut index = evicting.index.lock();
             let lacking = self.by.lacking(&index, self.level);
             if lacking == 0 || self.most == 0 {
                 return Err(End::Enough);
             }
             match self.look(&mut index) {
                 Choice::Take { id, is_from_reserve } => {
-                    return Ok(Victim::claim(capacity, &mut index, id, is_from_reserve, self.by.place()));
+                    return Ok(Victim::claim(evicting, &mut index, id, is_from_reserve, self.by.place()));
                 }
                 Choice::Again => continue,
                 Choice::Wait => {}
@@ -176,7 +176,7 @@ impl<'a> Victims<'a> {
                     }
                 }
             }
-            let was_woken = Guard::wait_until(&mut index, &capacity.departed, deadline);
+            let was_woken = Guard::wait_until(&mut index, &evicting.departed, deadline);
             if !was_woken && turn.is_over() {
                 return Err(End::TurnOver);
             }
@@ -200,7 +200,7 @@ impl<'a> Victims<'a> {
             return Choice::Wait;
         }
         let except = exclusions(self.level, None, &self.stuck);
-        let search = self.capacity.next_victim(index, self.level, self.by, &mut self.payers, except);
+        let search = self.evicting.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
             (Search::Nothing, Evictor::Writer { tenant, replaces, .. }) => {
                 self.look_in_reserve(index, Put { tenant, replaces })
@@ -222,7 +222,7 @@ impl<'a> Victims<'a> {
             return Choice::NoVictim(End::MayPass);
         }
         let short = level.limit.used(index).saturating_sub(level.size);
-        let new = || Swap::new(self.capacity, put.tenant, level.limit, adds, short);
+        let new = || Swap::new(self.evicting, put.tenant, level.limit, adds, short);
         if !self.swap.get_or_insert_with(new).is_due() {
             return self.choice(index, Search::Nothing, true);
         }
@@ -251,7 +251,7 @@ impl<'a> Victims<'a> {
             Search::Found(id) => Choice::Take { id, is_from_reserve },
             Search::Again => Choice::Again,
             Search::Nothing if self.is_behind_other_puts(index) => Choice::NoVictim(End::RoomComes),
-            Search::Nothing => Choice::NoVictim(self.capacity.end_without_victim(index, self.level.limit)),
+            Search::Nothing => Choice::NoVictim(self.evicting.end_without_victim(index, self.level.limit)),
         }
     }
 
@@ -269,7 +269,7 @@ impl<'a> Victims<'a> {
     }
 }
 
-impl Capacity {
+impl Evicting {
     fn end_without_victim(&self, index: &Index, limit: Limit) -> End {
         if self.meter.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
     }
@@ -277,7 +277,12 @@ impl Capacity {
     /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
     /// reserve stays, so the victims may not be enough, and the error then says how the put ends.
     /// `used_before` is the use of the quota from which `bytes` was computed.
-    pub(super) fn choose_surplus(&self, put: Put, bytes: u64, used_before: u64) -> Result<Vec<NodeId>, End> {
+    pub(in crate::store) fn choose_surplus(
+        &self,
+        put: Put,
+        bytes: u64,
+        used_before: u64,
+    ) -> Result<Vec<NodeId>, End> {
         let mut chosen = Vec::new();
         let mut victims = Vec::new();
         let is_surplus = |index: &Index, id| {
@@ -308,7 +313,7 @@ impl Capacity {
         Ok(victims)
     }
 
-    /// Claims a key of [`Capacity::choose_surplus`], unless other evictors have taken it or the surplus meanwhile.
+    /// Claims a key of [`Evicting::choose_surplus`], unless other evictors have taken it or the surplus meanwhile.
     pub(super) fn claim_surplus(&self, id: NodeId, place: Place) -> Option<Victim<'_>> {
         let mut index = self.index.lock();
         let is_free = index.linked(id).is_ok() && !index.is_leaving(id) && !index.is_reserved(id.slot());
@@ -316,7 +321,7 @@ impl Capacity {
     }
 
     /// Returns whether a put that `adds` so much must fail for `--max-keys`, since too few keys can be evicted for it.
-    pub(super) fn is_out_of_keys(&self, level: Level, put: Put, adds: Usage) -> bool {
+    pub(in crate::store) fn is_out_of_keys(&self, level: Level, put: Put, adds: Usage) -> bool {
         let mut index = self.index.lock();
         let mut payers = self.over_their_share(&index, level);
         let by = Evictor::writer(put.tenant, put.replaces);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Capacity;
+use super::Evicting;
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::os::Timespec;
@@ -11,7 +11,7 @@ use crate::store::index::NodeId;
 use crate::store::index::expiry::time_between;
 use crate::store::threads::turn::Turn;
 
-impl Capacity {
+impl Evicting {
     /// Deletes the key of this name if it has expired, so that the name can be created again.
     pub(in crate::store) fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         if !self.lifetimes.ttls().is_used() {

@@ -38,7 +38,7 @@
 //! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
 
-use super::Capacity;
+use super::Evicting;
 use super::admission::End;
 use super::relief::RoomFor;
 use super::victims::{Evictor, Victims};
@@ -50,15 +50,15 @@ use crate::store::index::waiting::Place;
 use crate::store::quotas::limit::{Level, Limit, percent};
 use crate::store::threads::turn::Turn;
 
-/// The result of [`Capacity::evict_to`].
-pub(super) struct Evicted {
-    pub(super) keys: u64,
-    pub(super) end: End,
+/// The result of [`Evicting::evict_to`].
+pub(in crate::store) struct Evicted {
+    pub(in crate::store) keys: u64,
+    pub(in crate::store) end: End,
     /// The most that the eviction could still have freed.
     pub(super) most_left: u64,
 }
 
-impl Capacity {
+impl Evicting {
     /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_to_percent(&self, to_percent: u8) -> u64 {
         self.evict_down_to(percent(self.quotas.quota_bytes(), to_percent))
@@ -84,11 +84,11 @@ impl Capacity {
     }
 
     /// Evicts until the limit's use is down to `level.target`, or nothing more can be evicted.
-    pub(super) fn evict_to(&self, level: Level, by: Evictor) -> Evicted {
+    pub(in crate::store) fn evict_to(&self, level: Level, by: Evictor) -> Evicted {
         self.evict_in_turn(level, by, Turn::endless())
     }
 
-    /// Like [`Capacity::evict_to`], but stops when the turn is over.
+    /// Like [`Evicting::evict_to`], but stops when the turn is over.
     pub(super) fn evict_in_turn(&self, level: Level, by: Evictor, turn: Turn) -> Evicted {
         blocks("eviction");
         let reason = if by == Evictor::Command { Reason::Command } else { level.limit.reason() };
@@ -130,8 +130,8 @@ impl Capacity {
         Evicted { keys, end, most_left: victims.most }
     }
 
-    /// Evicts the keys of [`Capacity::choose_surplus`].
-    pub(super) fn evict_surplus(&self, keys: Vec<NodeId>, place: Place) {
+    /// Evicts the keys of [`Evicting::choose_surplus`].
+    pub(in crate::store) fn evict_surplus(&self, keys: Vec<NodeId>, place: Place) {
         let _batch = self.records.batch_evictions();
         for victim in keys.into_iter().filter_map(|id| self.claim_surplus(id, place)) {
             // The eviction that follows steps over a key that cannot be deleted.

@@ -18,7 +18,7 @@
 
 use std::time::Instant;
 
-use super::Capacity;
+use super::Evicting;
 use crate::config::limits;
 use crate::error::Result;
 use crate::store::Event;
@@ -63,7 +63,7 @@ impl Pressure {
     }
 }
 
-impl Capacity {
+impl Evicting {
     /// Reclaims each tenant's empty directories beyond its allowance. Returns whether the turn has ended first.
     pub(in crate::store) fn reclaim_directories(&self, turn: Turn) -> bool {
         let space = self.quotas.sample_disk(0).ok();
@@ -98,7 +98,7 @@ impl Capacity {
 
     /// Removes empty directories when a write would otherwise fail for a quota, since no key can be evicted. Returns whether
     /// any were removed.
-    pub(super) fn reclaim_directories_for_room(&self, limit: Limit) -> bool {
+    pub(in crate::store) fn reclaim_directories_for_room(&self, limit: Limit) -> bool {
         let tenant = self.tenant_with_most_empty_directories(limit);
         tenant.is_some_and(|tenant| {
             self.reclaim(tenant, Cost::Block, limits::EVICTED_FOR_ROOM, Turn::endless()) > 0
@@ -106,7 +106,7 @@ impl Capacity {
     }
 
     /// The tenant whose empty directories take most of a quota, if any take room and may be reclaimed.
-    pub(super) fn tenant_with_most_empty_directories(&self, limit: Limit) -> Option<u32> {
+    pub(in crate::store) fn tenant_with_most_empty_directories(&self, limit: Limit) -> Option<u32> {
         if limit.counts_keys() || limit.is_of_disk() {
             return None;
         }

@@ -1,0 +1,86 @@
+//! `Evicting` chooses and deletes keys and empty directories, for a limit, a command or expiry. It owns the state of
+//! the evictions that are under way. An eviction takes its victim's key lock, so nothing that may evict is called
+//! while a key's lock is held.
+//!
+//! It may call `Lifetimes`, `SpaceMeter`, `Quotas` and `Records`.
+
+pub(super) mod admission;
+mod directories;
+mod expiry;
+pub(super) mod relief;
+mod room;
+mod swap;
+mod victim;
+pub(super) mod victims;
+mod watermarks;
+
+use std::sync::Arc;
+
+use crate::config::StoreSettings;
+use crate::store::base::BaseParts;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::index::check::Checked;
+use crate::store::index::open_nodes::BytesByTenant;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::metering::SpaceMeter;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::report::sizing::Sizing;
+use crate::sync::{Condvar, Mutex};
+
+/// Evicts and expires keys.
+pub(crate) struct Evicting {
+    relief: Mutex<relief::Relief>,
+    /// The bytes that each tenant's puts have evicted from its reserve, for a short disk, and not used (`swap.rs`).
+    swap_credits: Mutex<BytesByTenant>,
+    /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
+    departed: Condvar,
+    unfinished: Mutex<watermarks::Unfinished>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    events: Arc<Events>,
+    errors: Arc<Errors>,
+    sizing: Arc<Sizing>,
+    counters: Arc<SharedCounters>,
+    settings: Arc<StoreSettings>,
+}
+
+tables!(Evicting { swap_credits, unfinished } except { lifetimes, meter, quotas, records, disk, index, writes, errors, sizing, settings });
+
+impl Evicting {
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        lifetimes: &Arc<Lifetimes>,
+    ) -> Self {
+        Evicting {
+            relief: Mutex::default(),
+            swap_credits: Mutex::default(),
+            departed: Condvar::new(),
+            unfinished: Mutex::default(),
+            lifetimes: Arc::clone(lifetimes),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            events: Arc::clone(&base.events),
+            errors: Arc::clone(&base.errors),
+            sizing: Arc::clone(&base.sizing),
+            counters: Arc::clone(&base.counters),
+            settings: Arc::clone(&base.settings),
+        }
+    }
+}
