@@ -9,7 +9,7 @@ use crate::config::{DiskAmount, StoreSettings};
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::ledger::{Pending, StorageFile};
-use crate::os::{self, Timespec, XattrMode};
+use crate::os::{Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
 use crate::store::counters::Counters;
 use crate::store::counting::shared::HasCounters;
@@ -229,8 +229,7 @@ impl Store {
 
     /// Returns whether the store's filesystem may be stacked on another one, as overlayfs is.
     pub fn is_stacked(&self) -> bool {
-        // On an error, assume that it is stacked: passthrough then uses a stack depth that works on any filesystem.
-        os::kernel::is_stacked(self.disk.data()).unwrap_or(true)
+        self.disk.is_stacked()
     }
 
     /// The store's persistent identity, and its markers of applied removals.
@@ -287,11 +286,6 @@ impl Store {
         self.removing().leftovers()
     }
 
-    /// The tenants that exist.
-    pub(crate) fn tenant_names(&self) -> std::collections::BTreeSet<Tenant> {
-        self.records().tenant_epochs_in(&Scope::Global).iter().map(|home| home.tenant.clone()).collect()
-    }
-
     /// Drops the ledger's rows of deleted tenants, except those of the latest ones.
     pub(crate) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
         self.removing().drop_deleted_tenants(owner)
@@ -314,11 +308,6 @@ impl Store {
     /// Sets the callback that invalidates cached names when a removal is accepted.
     pub fn on_accepted(&self, forget_names: ForgetNames) {
         self.removing().on_accepted(forget_names)
-    }
-
-    /// Sets the callback that [`Store::open_scope`] runs last, when changes can pass again.
-    pub(crate) fn on_opened(&self, callback: Arc<dyn Fn() + Send + Sync>) {
-        self.removing().scopes().on_opened = Some(callback);
     }
 
     /// Makes one attempt to carry out a removal. The call may be repeated, even after a restart. The removal's tenants
@@ -530,11 +519,6 @@ impl Store {
     /// Returns whether a node, linked or not, is a directory.
     pub fn is_directory(&self, id: NodeId) -> bool {
         self.records().is_directory(id)
-    }
-
-    /// Returns whether a removal is under way in a node's tenant that will recreate the tenant's directories.
-    pub(crate) fn will_restore_directories(&self, id: NodeId) -> bool {
-        self.home_of(id).is_ok_and(|home| self.removing().will_restore_directories(&home.tenant))
     }
 
     /// Returns whether a node is the top directory of a tenant.

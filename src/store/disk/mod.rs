@@ -27,20 +27,17 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use open_shards::OpenShards;
-
-use super::threads::chore::Chore;
-use crate::config::Durability;
-use crate::config::limits;
+use crate::config::{Durability, limits};
 use crate::error::{Kind, Result};
 use crate::format::{layout, record};
-use crate::key::Digest;
-use crate::key::{MAX_KEY_BYTES, Tenant};
+use crate::key::{Digest, MAX_KEY_BYTES, Tenant};
 use crate::os::device::Number;
 use crate::os::{self, Dir, XattrMode};
+use crate::store::threads::chore::Chore;
 use headroom::Headroom;
 use health::Health;
 use late_space::LateSpace;
+use open_shards::OpenShards;
 use spare::Spare;
 
 /// The attribute that is set on the data directory once any record has an ACL.
@@ -256,6 +253,17 @@ impl Disk {
     /// The longest key that a tenant can have here, in bytes.
     pub(super) fn longest_key(&self, tenant: &Tenant) -> usize {
         record::longest_key(self.record_bytes, tenant).min(MAX_KEY_BYTES)
+    }
+
+    /// Returns whether the disk counts as failed: values are misses, and puts are refused.
+    pub(crate) fn is_disk_failed(&self) -> bool {
+        self.health().is_failed()
+    }
+
+    /// Returns whether the store's filesystem may be stacked on another one, as overlayfs is.
+    pub(crate) fn is_stacked(&self) -> bool {
+        // On an error, assume that it is stacked: passthrough then uses a stack depth that works on any filesystem.
+        os::kernel::is_stacked(self.data()).unwrap_or(true)
     }
 }
 

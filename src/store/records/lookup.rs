@@ -157,6 +157,11 @@ impl Records {
         drop(index);
         self.events.gone(parent, &name, id);
     }
+
+    /// The tenants that exist.
+    pub(crate) fn tenant_names(&self) -> std::collections::BTreeSet<Tenant> {
+        self.tenant_epochs_in(&Scope::Global).iter().map(|home| home.tenant.clone()).collect()
+    }
 }
 
 /// The error for a tenant that does not exist.

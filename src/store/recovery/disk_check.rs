@@ -195,11 +195,6 @@ impl Store {
         })
     }
 
-    /// Returns whether the disk counts as failed: values are misses, and puts are refused.
-    pub(crate) fn is_disk_failed(&self) -> bool {
-        self.disk.health().is_failed()
-    }
-
     /// A stand-in reports its missing drive as the disk's failure.
     pub(crate) fn disk_status(&self) -> DiskStatus {
         let status = self.disk.health().status();

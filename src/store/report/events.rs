@@ -6,7 +6,6 @@ use std::sync::mpsc;
 use crate::key::{Key, Tenant};
 use crate::os::Attr;
 use crate::scope::{Generation, Scope};
-use crate::store::Store;
 use crate::store::counting::counters::Reason;
 use crate::store::index::{Index, NodeId};
 use crate::sync::Mutex;
@@ -132,18 +131,16 @@ impl Events {
             feed(event);
         }
     }
-}
 
-impl Store {
     /// Sets the receiver of the event feed; `None` stops the feed.
     pub(crate) fn set_feed(&self, sink: Option<FeedSink>) {
-        let mut feed = self.events.feed.lock();
-        self.events.has_feed.store(sink.is_some(), Ordering::Relaxed);
+        let mut feed = self.feed.lock();
+        self.has_feed.store(sink.is_some(), Ordering::Relaxed);
         *feed = sink;
     }
 
     /// Adds an event to the feed, if it has a reader.
     pub(crate) fn publish_event(&self, event: FeedEvent) {
-        self.events.publish(Some(event));
+        self.publish(Some(event));
     }
 }

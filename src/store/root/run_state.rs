@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
@@ -77,6 +77,16 @@ impl RunState {
     /// Makes the next start scan the store. Call it when the index and the disk may disagree.
     pub(in crate::store) fn invalidate_checkpoint(&self) {
         self.checkpoint_invalid.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the last daemon crashed, was killed or could not close the store.
+    pub(crate) fn follows_crash(&self) -> bool {
+        self.follows_crash
+    }
+
+    /// The time since the store was recovered.
+    pub(crate) fn uptime(&self) -> Duration {
+        self.ready_at.get().map_or(Duration::ZERO, Instant::elapsed)
     }
 }
 

@@ -17,29 +17,9 @@ use crate::error::Result;
 use crate::ledger::LedgerSummary;
 use crate::scope::Generation;
 use crate::store::disk::superseded::OpeningStore;
-use crate::store::{MissingDrive, StandInCause, Store, StoreRoot};
+use crate::store::{Store, StoreRoot};
 
 impl Store {
-    pub(crate) fn is_stand_in(&self) -> bool {
-        self.disk.health().is_stand_in()
-    }
-
-    /// Why this store stands in for another, if it does.
-    pub(crate) fn stand_in_cause(&self) -> Option<StandInCause> {
-        let opening = self.opening_store().map(|_| StandInCause::Opening);
-        self.missing_drive().map(MissingDrive::cause).or(opening)
-    }
-
-    /// Makes this store the stand-in for a drive.
-    pub(crate) fn stand_in_for(&self, drive: MissingDrive) {
-        self.disk.health().missing_drive.get_or_init(|| drive);
-    }
-
-    /// The drive that this store stands in for, if it does.
-    pub(crate) fn missing_drive(&self) -> Option<&MissingDrive> {
-        self.disk.health().missing_drive.get()
-    }
-
     /// Makes this store the stand-in for the one at `path`, which another process is opening. That store has
     /// applied or accepted the removals in its `ledger`.
     pub(crate) fn stand_in_while_opening(
@@ -53,10 +33,5 @@ impl Store {
         self.evict_unlisted(&opening)?;
         self.disk.health().opening.get_or_init(|| opening);
         self.raise_epochs(&ledger.removed, &ledger.baseline, Generation(0))
-    }
-
-    /// The store that is being opened, if this one stands in for it.
-    pub(crate) fn opening_store(&self) -> Option<&Path> {
-        self.disk.health().opening.get().map(|store| &*store.path)
     }
 }
