@@ -19,6 +19,8 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::eviction::Evicting;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
+use crate::store::index::listing::Listing;
+use crate::store::index::open_nodes::OpenGuard;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::namespace::declared::Declared;
@@ -29,6 +31,7 @@ use crate::store::quotas::size::MountSizes;
 use crate::store::reading::client_threads::ClientThreads;
 use crate::store::reading::hits::PendingHits;
 use crate::store::records::Records;
+use crate::store::records::tenant_limits::TenantLimits;
 use crate::store::recovery::opening::open_base;
 use crate::store::removal::Removing;
 use crate::store::removal::deleted_tenants::BaselineOwner;
@@ -40,10 +43,13 @@ use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::store::survivors::SurvivorsState;
+use crate::store::tree::KeyTree;
+use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) tree: Arc<KeyTree>,
     pub(super) removing: Arc<Removing>,
     pub(super) capacity: Arc<Capacity>,
     pub(super) evicting: Arc<Evicting>,
@@ -71,7 +77,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { capacity, meter, horizon, settings, root });
+tables!(Store { removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -126,7 +132,9 @@ impl Store {
         let evicting = Arc::new(Evicting::new(&base, &records, &quotas, &meter, &lifetimes));
         let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &evicting));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
+        let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
         let store = Arc::new(Store {
+            tree,
             removing,
             capacity,
             evicting,
@@ -185,6 +193,10 @@ impl Store {
 
     pub(crate) fn removing(&self) -> &Arc<Removing> {
         &self.removing
+    }
+
+    pub(crate) fn tree(&self) -> &Arc<KeyTree> {
+        &self.tree
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -377,11 +389,6 @@ impl Store {
     /// The quota as it was given, and the size of the filesystem that a share refers to.
     pub(crate) fn quota_setting(&self) -> (DiskAmount, u64) {
         self.quotas().quota_setting()
-    }
-
-    /// How many keys the store has.
-    pub(crate) fn key_count(&self) -> u64 {
-        self.index.lock().usage.keys
     }
 
     /// Checks that there is room for a staged value to grow to `bytes`.
@@ -607,5 +614,177 @@ impl Store {
     /// `what` begins the message, as in "cannot ...".
     pub fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
         self.errors.note_work(what, done)
+    }
+
+    /// Returns whether readdir cookies given out before the store's last stop are still valid, which is so if the index
+    /// was loaded from a checkpoint. The root directory's cookies never survive a stop.
+    pub fn keeps_cookies(&self) -> bool {
+        self.tree.keeps_cookies()
+    }
+
+    /// Returns a value's readdir cookie. A staged value is assigned the cookie that it will have once published.
+    pub fn place_in_listing(&self, id: NodeId) -> Result<u64> {
+        self.tree.place_in_listing(id)
+    }
+
+    /// Lists up to `max` entries of `dir` after `cookie`.
+    pub fn list(&self, dir: NodeId, cookie: u64, max: usize) -> Result<Listing> {
+        self.tree.list(dir, cookie, max)
+    }
+
+    /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the
+    /// default tenant.
+    pub fn longest_name(&self, dir: NodeId) -> usize {
+        self.tree.longest_name(dir)
+    }
+
+    /// The attributes of a linked node, or of a deleted directory that is still open. `None` if the node is
+    /// gone or has expired.
+    pub fn attr(&self, id: NodeId) -> Result<Option<NodeAttr>> {
+        self.tree.attr(id)
+    }
+
+    /// The parent directory and name of a linked node.
+    pub fn place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
+        self.tree.place(id)
+    }
+
+    /// Finds the node that has replaced the unlinked node `id`. A replacement of another kind is ignored, because
+    /// the kernel treats an inode whose file type changes as bad.
+    pub fn successor(&self, id: NodeId) -> Option<NodeId> {
+        self.tree.successor(id)
+    }
+
+    /// Finds the value that has overwritten this one, which clients see as the same file. `None` if there is
+    /// none, or it is unlinked too.
+    pub fn overwritten_by(&self, id: NodeId) -> Option<NodeId> {
+        self.tree.overwritten_by(id)
+    }
+
+    /// Returns whether a node is still in the index, because it has a name or is still referenced.
+    pub fn exists(&self, id: NodeId) -> bool {
+        self.tree.exists(id)
+    }
+
+    /// Protects an open, empty value from eviction until a matching [`Store::let_go`]. Returns whether the
+    /// value still has its name.
+    pub fn hold(&self, id: NodeId) -> bool {
+        self.tree.hold(id)
+    }
+
+    /// Ends one [`Store::hold`].
+    pub fn let_go(&self, id: NodeId) {
+        self.tree.let_go(id)
+    }
+
+    /// Returns whether a node still has its name.
+    pub fn is_named(&self, id: NodeId) -> bool {
+        self.tree.is_named(id)
+    }
+
+    /// Returns whether a node is a value that has not been published.
+    pub fn is_pending(&self, id: NodeId) -> bool {
+        self.tree.is_pending(id)
+    }
+
+    /// Updates a directory's times when a value is created in it. This cannot wait for the publication: the kernel
+    /// rereads the times after the create, but not after the publication.
+    pub fn note_create(&self, dir: NodeId) {
+        self.tree.note_create(dir)
+    }
+
+    /// The tenant and key of a node, and the location of its record.
+    pub fn identity(&self, id: NodeId) -> Result<Identity> {
+        self.tree.identity(id)
+    }
+
+    /// Counts a reference to a node, to be given back with [`Store::release`].
+    pub fn retain(&self, id: NodeId) -> Result<()> {
+        self.tree.retain(id)
+    }
+
+    /// Adds so many references to a node that it is never freed. Used when the kernel's real count is
+    /// unknown.
+    pub fn retain_for_good(&self, id: NodeId) -> Result<()> {
+        self.tree.retain_for_good(id)
+    }
+
+    /// Returns whether there are references to a node.
+    pub fn is_referred_to(&self, id: NodeId) -> bool {
+        self.tree.is_referred_to(id)
+    }
+
+    /// Releases `n` references to a node.
+    pub fn release(&self, id: NodeId, n: u64) {
+        self.tree.release(id, n)
+    }
+
+    /// Returns whether `dir` is the parent directory of a node.
+    pub fn stands_in(&self, id: NodeId, dir: NodeId) -> bool {
+        self.tree.stands_in(id, dir)
+    }
+
+    /// A linked node's parent directory.
+    pub fn parent(&self, id: NodeId) -> Result<NodeId> {
+        self.tree.parent(id)
+    }
+
+    /// Returns whether a name that a lookup did not find is really absent, rather than expired or hidden by a removal.
+    /// An expired or hidden name can reappear without the kernel being told, so the kernel must not cache it as
+    /// missing.
+    pub fn is_absent(&self, parent: NodeId, name: &[u8]) -> bool {
+        self.tree.is_absent(parent, name)
+    }
+
+    /// The directory and name that a key has, or would have if it existed.
+    pub fn place_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
+        self.tree.place_of_key(tenant, key)
+    }
+
+    /// The directory node that holds a tenant's pathless keys, which no path can name.
+    pub fn unspelled(&self, tenant: &Tenant) -> Result<NodeId> {
+        self.tree.unspelled(tenant)
+    }
+
+    /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the
+    /// directory of pathless keys, where it is the tenant's directory.
+    pub fn governing(&self, dir: NodeId) -> NodeId {
+        self.tree.governing(dir)
+    }
+
+    /// Returns whether a node still exists but is hidden by a removal.
+    pub fn is_hidden(&self, id: NodeId) -> bool {
+        self.tree.is_hidden(id)
+    }
+
+    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
+    /// on meanwhile.
+    pub fn check(&self) -> Vec<String> {
+        self.tree.check()
+    }
+
+    /// Counts a node's file as open until the returned guard is dropped.
+    pub fn keep_open(self: &Arc<Self>, id: NodeId) -> OpenGuard {
+        self.tree.keep_open(id)
+    }
+
+    /// The directory node of a tenant.
+    pub fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
+        self.tree.tenant_node(tenant)
+    }
+
+    /// Finds the tenant whose directory node has this slot of the index.
+    pub fn tenant_in_slot(&self, slot: u32) -> Result<Tenant> {
+        self.tree.tenant_in_slot(slot)
+    }
+
+    /// Finds the directory node of a tenant by its slot in the index.
+    pub fn node_in_slot(&self, slot: u32) -> Result<NodeId> {
+        self.tree.node_in_slot(slot)
+    }
+
+    /// A tenant's own limits.
+    pub fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
+        self.tree.tenant_limits(tenant)
     }
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::key::Tenant;
+use crate::key::{Epoch, Key, Tenant};
+use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::node_id::NodeId;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::{MissingDrive, StandInCause, Store};
@@ -75,5 +76,49 @@ impl Store {
 
     pub(crate) fn will_restore_directories(&self, id: NodeId) -> bool {
         self.removing.will_restore_directories_at(id)
+    }
+
+    pub(crate) fn has_expiry(&self) -> bool {
+        self.tree.has_expiry()
+    }
+
+    pub(crate) fn note_listed(&self, dir: NodeId) -> bool {
+        self.tree.note_listed(dir)
+    }
+
+    pub(crate) fn keys_of_directories(
+        &self,
+        ids: impl Iterator<Item = NodeId>,
+    ) -> Vec<Option<(Tenant, Key)>> {
+        self.tree.keys_of_directories(ids)
+    }
+
+    pub(crate) fn note_directory_dropped(&self, id: NodeId) {
+        self.tree.note_directory_dropped(id)
+    }
+
+    pub(crate) fn outlasts_removal(&self, id: NodeId) -> bool {
+        self.tree.outlasts_removal(id)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn miscount(&self, tenant: crate::key::Tenant) {
+        self.tree.miscount(tenant)
+    }
+
+    pub(crate) fn key_count(&self) -> u64 {
+        self.tree.key_count()
+    }
+
+    pub(crate) fn shown_epoch(&self, home: &TenantEpoch) -> Epoch {
+        self.tree.shown_epoch(home)
+    }
+
+    pub(crate) fn require_epoch(&self, home: &TenantEpoch, expected: Epoch) -> Result<()> {
+        self.tree.require_epoch(home, expected)
+    }
+
+    pub(crate) fn is_fenced(&self, id: NodeId) -> bool {
+        self.tree.is_fenced(id)
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Sum {
 
 /// Totals over the linked nodes below the root.
 #[derive(Default)]
-pub(super) struct Sums {
+pub(in crate::store) struct Sums {
     pub(super) tenants: HashMap<u32, Sum>,
     /// The values in the attached directory.
     pub(super) served: Usage,
@@ -157,7 +157,7 @@ impl Nodes {
     }
 
     /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if they were the last.
-    pub(super) fn audit(&mut self, most: usize) -> (Range<Slot>, Option<Sums>) {
+    pub(in crate::store) fn audit(&mut self, most: usize) -> (Range<Slot>, Option<Sums>) {
         let first = ROOT_SLOT as usize + 1;
         let begin =
             || Box::new(Audit { sums: Sums::default(), visited: first..first, changed: HashSet::new() });

@@ -10,9 +10,6 @@ use std::time::Instant;
 use super::audit::{Sum, Sums};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeState};
-use crate::config::limits;
-use crate::long_step::{LongStep, Phase};
-use crate::store::Store;
 use crate::store::evict::Slot;
 use crate::sync::{Condvar, Mutex, MutexGuard};
 
@@ -29,7 +26,7 @@ pub(crate) struct Checked {
     /// reaches the number of nodes.
     paid: AtomicUsize,
     /// Held through [`Store::check`], since the nodes keep the sums of one audit at a time.
-    auditing: Mutex<()>,
+    pub(in crate::store) auditing: Mutex<()>,
     /// The most accesses to tables that were made under one hold of the lock.
     #[cfg(test)]
     pub(in crate::store) longest_hold: std::sync::atomic::AtomicU64,
@@ -40,7 +37,7 @@ tables!(Checked { index });
 /// Exclusive access to the index, until the guard is dropped.
 pub(in crate::store) struct Guard<'a> {
     /// `None` only while the guard is being released.
-    index: Option<MutexGuard<'a, Index>>,
+    pub(in crate::store) index: Option<MutexGuard<'a, Index>>,
     of: &'a Checked,
     changed: bool,
     #[cfg(test)]
@@ -124,37 +121,6 @@ impl DerefMut for Guard<'_> {
     }
 }
 
-impl Store {
-    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
-    /// on meanwhile.
-    pub fn check(&self) -> Vec<String> {
-        let (_alone, mut found) = (self.index.auditing.lock(), Vec::new());
-        let step = LongStep::begin(Phase::Checking);
-        loop {
-            let mut index = self.index.lock();
-            // The audit changes nothing that a check could find.
-            let (slots, sums) =
-                index.index.as_deref_mut().expect("it is held").nodes.audit(limits::VISITED_AT_ONCE);
-            slots.for_each(|slot| index.check_node(slot, &mut found));
-            if let Some(sums) = sums {
-                index.check_totals(&sums, &mut found);
-                return found;
-            }
-            Guard::unlock_fair(index);
-            step.advance(limits::VISITED_AT_ONCE);
-        }
-    }
-
-    /// Corrupts a tenant's key count, for tests of [`Store::check`].
-    #[cfg(test)]
-    pub(crate) fn miscount(&self, tenant: crate::key::Tenant) {
-        let mut index = self.index.lock();
-        let entry = index.tenants.iter_mut().find(|t| t.home.tenant == tenant);
-        entry.expect("the tenant is there").usage.keys += 1;
-        index.changed = false;
-    }
-}
-
 /// Formats usage like `3 keys with 4096 bytes`.
 fn amount(usage: Usage) -> String {
     format!("{} keys with {} bytes", usage.keys, usage.bytes)
@@ -174,7 +140,7 @@ impl Index {
     }
 
     /// Compares the index's counters with the sums over all its nodes.
-    fn check_totals(&self, sums: &Sums, found: &mut Vec<String>) {
+    pub(in crate::store) fn check_totals(&self, sums: &Sums, found: &mut Vec<String>) {
         self.check_sums(sums, found);
         let directories = [sums.directories, sums.empty_directories, sums.directory_bytes];
         found.extend(self.check_directories(directories));
@@ -236,7 +202,7 @@ impl Index {
 
     /// Checks that a linked node is found by its name and listed by its parent, and that the eviction order and the expiry
     /// queue have the node only if they should.
-    fn check_node(&self, slot: Slot, found: &mut Vec<String>) {
+    pub(in crate::store) fn check_node(&self, slot: Slot, found: &mut Vec<String>) {
         let (node, id) = (self.at(slot), self.id_of(slot));
         let is_key = node.state == NodeState::Linked && node.dir.is_none();
         match (self.order.contains(slot), is_key) {

@@ -8,7 +8,6 @@ use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId};
 use crate::error::{Error, Kind, Result};
 use crate::os::Timespec;
-use crate::store::Store;
 
 impl TenantEntry {
     /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal's
@@ -28,7 +27,7 @@ impl Index {
 
     /// Returns the visible entries of a linked directory, or `None` if a removal has hidden them. Fails if
     /// the directory itself is hidden.
-    pub(super) fn found_in(&self, dir: NodeId) -> Result<Option<&Children>> {
+    pub(in crate::store) fn found_in(&self, dir: NodeId) -> Result<Option<&Children>> {
         let children = &self.dir(dir)?.children;
         if self.is_hidden(dir) {
             return Err(Error::new(Kind::NotFound, "no such directory any more"));
@@ -131,18 +130,5 @@ impl Index {
     /// deleted.
     pub fn charged(&self) -> Usage {
         Usage { bytes: self.usage.bytes - self.hidden.bytes, keys: self.usage.keys - self.hidden.keys }
-    }
-}
-
-impl Store {
-    /// Returns whether a node is a directory that its tenant keeps across the removal in progress.
-    pub(crate) fn outlasts_removal(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
-    }
-
-    /// Returns whether a node still exists but is hidden by a removal.
-    pub fn is_hidden(&self, id: NodeId) -> bool {
-        let index = self.index.lock();
-        index.get(id).is_ok() && index.is_hidden(id)
     }
 }

@@ -107,7 +107,7 @@ pub struct Directory {
     pub children: Children,
     pub(super) next_cookie: u64,
     /// Whether a client has listed the directory. Such a listing may go on at any later time.
-    pub(super) was_listed: bool,
+    pub(in crate::store) was_listed: bool,
     /// Directories among the children.
     pub subdirs: u32,
     /// The directory's mode, owner and times.

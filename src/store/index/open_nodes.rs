@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::check::Checked;
 use super::{Index, NodeId};
-use crate::store::Store;
 
 /// Bytes by tenant number.
 pub(in crate::store) type BytesByTenant = HashMap<u32, u64>;
@@ -90,22 +90,26 @@ impl Index {
 }
 
 /// Marks a node's file as open until the guard is dropped.
-#[derive(Debug)]
 pub struct OpenGuard {
-    store: Arc<Store>,
+    index: Arc<Checked>,
     id: NodeId,
 }
 
 impl Drop for OpenGuard {
     fn drop(&mut self) {
-        self.store.index.lock().count_close(self.id);
+        self.index.lock().count_close(self.id);
     }
 }
 
-impl Store {
-    /// Counts a node's file as open until the returned guard is dropped.
-    pub fn keep_open(self: &Arc<Self>, id: NodeId) -> OpenGuard {
-        self.index.lock().count_open(id);
-        OpenGuard { store: Arc::clone(self), id }
+impl std::fmt::Debug for OpenGuard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OpenGuard").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl OpenGuard {
+    pub(in crate::store) fn new(index: &Arc<Checked>, id: NodeId) -> OpenGuard {
+        index.lock().count_open(id);
+        OpenGuard { index: Arc::clone(index), id }
     }
 }

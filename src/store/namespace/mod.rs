@@ -5,7 +5,6 @@ pub(crate) mod declared;
 mod directories;
 mod directory_records;
 mod directory_settings;
-mod longest_key;
 pub(super) mod misfits;
 pub mod names;
 pub(super) mod noted_rename;

@@ -4,14 +4,14 @@
 //! gives a file one block. A start probes the limit, and a longer key is refused before anything is written.
 //! Existing records are read whatever their length.
 
+use super::KeyTree;
 use crate::key::Tenant;
-use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
 
-impl Store {
+impl KeyTree {
     /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the
     /// default tenant.
-    pub fn longest_name(&self, dir: NodeId) -> usize {
+    pub(crate) fn longest_name(&self, dir: NodeId) -> usize {
         let index = self.index.lock();
         match index.tenant_of(dir) {
             Ok(tenant) if dir != ROOT && index.dir(dir).is_ok() => {

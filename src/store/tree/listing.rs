@@ -1,0 +1,51 @@
+//! Lists directories.
+
+use super::KeyTree;
+use crate::error::Result;
+use crate::store::index::NodeId;
+use crate::store::index::listing::{ListedEntry, Listing};
+
+impl KeyTree {
+    /// Returns whether readdir cookies given out before the store's last stop are still valid, which is so if the index
+    /// was loaded from a checkpoint. The root directory's cookies never survive a stop.
+    pub(crate) fn keeps_cookies(&self) -> bool {
+        self.run_state.is_from_checkpoint()
+    }
+
+    /// Returns whether any key may have a time to live.
+    pub(crate) fn has_expiry(&self) -> bool {
+        self.lifetimes.ttls().is_used()
+    }
+
+    /// Returns a value's readdir cookie. A staged value is assigned the cookie that it will have once published.
+    pub(crate) fn place_in_listing(&self, id: NodeId) -> Result<u64> {
+        self.index.lock().expected_place(id)
+    }
+
+    /// Notes that a client lists a directory. Returns whether one has done so before.
+    pub(crate) fn note_listed(&self, dir: NodeId) -> bool {
+        self.index.lock().dir_mut(dir).is_ok_and(|dir| std::mem::replace(&mut dir.was_listed, true))
+    }
+
+    /// Lists up to `max` entries of `dir` after `cookie`.
+    pub(crate) fn list(&self, dir: NodeId, cookie: u64, max: usize) -> Result<Listing> {
+        let mut listing = Listing::default();
+        {
+            let index = self.index.lock();
+            let found = index.found_in(dir)?;
+            for (cookie, slot) in found.into_iter().flat_map(|c| c.behind(cookie)).take(max) {
+                let node = index.at(slot);
+                listing.names.extend_from_slice(&node.name);
+                listing.rows.push(ListedEntry {
+                    cookie,
+                    node: index.id_of(slot),
+                    kind: node.kind,
+                    name_end: listing.names.len(),
+                    expired: false,
+                });
+            }
+        }
+        self.lifetimes.mark_expired(&mut listing.rows);
+        Ok(listing)
+    }
+}

@@ -1,0 +1,45 @@
+//! `KeyTree` answers questions about keys, directories and tenants, and counts the references to their nodes. It owns
+//! no state, and changes no record.
+//!
+//! It may call `Lifetimes` and `Records`.
+
+mod listing;
+mod longest_key;
+pub(super) mod nodes;
+mod tenants;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::records::Records;
+use crate::store::root::run_state::RunState;
+use crate::store::root::store_root::StoreRoot;
+
+/// Looks up and lists nodes, and counts the references to them.
+pub(crate) struct KeyTree {
+    lifetimes: Arc<Lifetimes>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    run_state: Arc<RunState>,
+    root: Arc<StoreRoot>,
+}
+
+impl KeyTree {
+    pub(super) fn new(base: &BaseParts, records: &Arc<Records>, lifetimes: &Arc<Lifetimes>) -> Self {
+        KeyTree {
+            lifetimes: Arc::clone(lifetimes),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            run_state: Arc::clone(&base.run_state),
+            root: Arc::clone(&base.root),
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! Tells about the nodes of the index, and counts the references to them.
+
+use super::KeyTree;
+use crate::config::limits;
+use crate::error::Result;
+use crate::key::{Key, RecordKind, Tenant};
+use crate::long_step::{LongStep, Phase};
+use crate::os::{self, Attr, Timespec};
+use crate::store::index::check::Guard;
+use crate::store::index::node::{INHERITED_REFS, InKernel};
+use crate::store::index::open_nodes::OpenGuard;
+use crate::store::index::{DirAttr, NOWHERE, NodeId};
+use crate::store::record_file::RecordPath;
+use crate::store::records::lookup::LockedKey;
+
+/// Attributes of a node.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeAttr {
+    /// Whether the node is a value, a symbolic link or a directory.
+    pub kind: RecordKind,
+    /// The node's stat attributes. The size of a symbolic link is its target's length.
+    pub attr: Attr,
+    /// The link count: 1, or for a directory 2 plus the number of its subdirectories.
+    pub links: u32,
+}
+
+/// The tenant and key of a node, and the location of its record.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    /// The tenant that owns the key.
+    pub tenant: crate::key::Tenant,
+    /// The node's key within its tenant.
+    pub key: Key,
+    /// Epoch of the record.
+    pub epoch: crate::key::Epoch,
+    /// The layout of the epoch's shard directories.
+    pub shards: crate::format::layout::Shards,
+    /// The file name of the record.
+    pub digest: crate::key::Digest,
+}
+
+pub(in crate::store) fn attr_of_dir(dir: &DirAttr, blocks: u64) -> Attr {
+    Attr {
+        mode: libc::S_IFDIR | (dir.mode & 0o7777),
+        uid: dir.uid,
+        gid: dir.gid,
+        size_bytes: 4096,
+        blocks,
+        atime: dir.atime,
+        mtime: dir.mtime,
+        ctime: dir.ctime,
+        dev: 0,
+        ino: 0,
+        named: true,
+    }
+}
+
+impl KeyTree {
+    /// The attributes of a linked node, or of a deleted directory that is still open. `None` if the node is
+    /// gone or has expired.
+    pub(crate) fn attr(&self, id: NodeId) -> Result<Option<NodeAttr>> {
+        {
+            let index = self.index.lock();
+            let (Ok(node), is_linked) = (index.get(id), index.linked(id).is_ok()) else { return Ok(None) };
+            if index.is_hidden(id) {
+                return Ok(None);
+            }
+            match &node.dir {
+                Some(dir) if is_linked || !dir.taken || !index.is_closed(node.tenant) => {
+                    let links = if is_linked { 2 + dir.subdirs } else { 0 };
+                    let attr = attr_of_dir(&dir.attr, node.blocks);
+                    return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
+                }
+                _ if !is_linked || self.disk.health().is_failed() => return Ok(None),
+                _ => {}
+            }
+        }
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
+        let LockedKey { tenant_epoch, place, .. } = &locked;
+        let (file, attr) = match tenant_epoch.dir.open_known(place.on_disk(tenant_epoch).path()) {
+            _ if self.records.is_attached(id) => match self.records.open_linked(&locked)? {
+                Some(value) => (None, value.attr),
+                None => return Ok(None),
+            },
+            Ok(Some(file)) => {
+                let attr = os::stat(&file)?;
+                (Some(file), attr)
+            }
+            // The path is not cached, or has no regular file: open and validate the record as a get does.
+            by_path => {
+                let mut found = if by_path.is_ok() {
+                    self.records.open_by_handle(tenant_epoch, place, id)?
+                } else {
+                    None
+                };
+                if found.is_none() {
+                    found = self.records.open_or_forget(&locked)?;
+                }
+                let Some((file, attr)) = found else { return Ok(None) };
+                (Some(file), attr)
+            }
+        };
+        if let Some(file) = file
+            && (self.lifetimes.is_expired(id, &file, &attr)?
+                || self.horizon.is_known_lost(id.0, &file, &attr)?)
+        {
+            return Ok(None);
+        }
+        let mut index = self.index.lock();
+        match index.linked(id) {
+            Ok(node) if node.blocks != attr.blocks => {
+                index.set_blocks(id, attr.blocks)?;
+                index.watch_allocation(id, attr.size_bytes);
+            }
+            Ok(_) => {}
+            Err(_) => return Ok(None),
+        }
+        Ok(Some(NodeAttr { kind: place.kind, attr, links: 1 }))
+    }
+
+    /// The parent directory and name of a linked node.
+    pub(crate) fn place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
+        let index = self.index.lock();
+        let node = index.linked(id)?;
+        Ok((index.parent_of(node), node.name.clone()))
+    }
+
+    /// Finds the node that has replaced the unlinked node `id`. A replacement of another kind is ignored, because
+    /// the kernel treats an inode whose file type changes as bad.
+    pub(crate) fn successor(&self, id: NodeId) -> Option<NodeId> {
+        let index = self.index.lock();
+        let node = index.get(id).ok().filter(|n| n.state == crate::store::index::NodeState::Orphan)?;
+        let is_alike = |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden(*next);
+        // Prefer the value that overwrote this one: clients see it as the same file, even if it has since been
+        // renamed.
+        let overwrite = index.overwritten.by(id).filter(|now| index.linked(*now).is_ok());
+        overwrite.or_else(|| index.child(index.parent_of(node), &node.name)).filter(is_alike)
+    }
+
+    /// Finds the value that has overwritten this one, which clients see as the same file. `None` if there is
+    /// none, or it is unlinked too.
+    pub(crate) fn overwritten_by(&self, id: NodeId) -> Option<NodeId> {
+        let index = self.index.lock();
+        index.overwritten.by(id).filter(|now| index.linked(*now).is_ok() && !index.is_hidden(*now))
+    }
+
+    /// Returns whether a node is still in the index, because it has a name or is still referenced.
+    pub(crate) fn exists(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok()
+    }
+
+    /// Protects an open, empty value from eviction until a matching [`KeyTree::let_go`]. Returns whether the
+    /// value still has its name.
+    pub(crate) fn hold(&self, id: NodeId) -> bool {
+        self.index.lock().hold(id)
+    }
+
+    /// Ends one [`KeyTree::hold`].
+    pub(crate) fn let_go(&self, id: NodeId) {
+        self.index.lock().let_go(id);
+    }
+
+    /// Returns whether a node still has its name.
+    pub(crate) fn is_named(&self, id: NodeId) -> bool {
+        let index = self.index.lock();
+        index.get(id).is_ok_and(|n| match n.state {
+            crate::store::index::NodeState::Linked => !index.is_hidden(id),
+            state => state == crate::store::index::NodeState::Pending && index.parent_of(n) != NOWHERE,
+        })
+    }
+
+    /// Returns whether a node is a value that has not been published.
+    pub(crate) fn is_pending(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(|n| n.state == crate::store::index::NodeState::Pending)
+    }
+
+    /// Updates a directory's times when a value is created in it. This cannot wait for the publication: the kernel
+    /// rereads the times after the create, but not after the publication.
+    pub(crate) fn note_create(&self, dir: NodeId) {
+        if let Ok(dir) = self.index.lock().dir_mut(dir) {
+            dir.changes(Timespec::now());
+        }
+    }
+
+    /// The tenant and key of a node, and the location of its record.
+    pub(crate) fn identity(&self, id: NodeId) -> Result<Identity> {
+        let index = self.index.lock();
+        let kind = index.get(id)?.kind;
+        let tenant_epoch = &index.tenant_of(id)?.home;
+        let key = index.key_of(id.slot())?;
+        let digest = RecordPath::new(tenant_epoch, key.clone(), kind).on_disk(tenant_epoch).digest;
+        Ok(Identity {
+            tenant: tenant_epoch.tenant.clone(),
+            key,
+            epoch: tenant_epoch.epoch,
+            shards: tenant_epoch.shards,
+            digest,
+        })
+    }
+
+    /// The tenant and the key of each directory, all at one moment. `None` stands for a node that is no linked directory.
+    pub(crate) fn keys_of_directories(
+        &self,
+        ids: impl Iterator<Item = NodeId>,
+    ) -> Vec<Option<(Tenant, Key)>> {
+        let index = self.index.lock();
+        let key_of = |id: NodeId| {
+            index.dir(id).ok()?;
+            Some((index.tenant_of(id).ok()?.home.tenant.clone(), index.key_of(id.slot()).ok()?))
+        };
+        ids.map(key_of).collect()
+    }
+
+    /// Counts a reference to a node, to be given back with [`KeyTree::release`].
+    pub(crate) fn retain(&self, id: NodeId) -> Result<()> {
+        self.index.lock().retain(id)
+    }
+
+    /// Adds so many references to a node that it is never freed. Used when the kernel's real count is
+    /// unknown.
+    pub(crate) fn retain_for_good(&self, id: NodeId) -> Result<()> {
+        let mut index = self.index.lock();
+        let node = index.get_mut(id)?;
+        node.refs = node.refs.saturating_add(INHERITED_REFS);
+        Ok(())
+    }
+
+    /// Notes that the kernel no longer has the inode of a directory, unless it was looked up since its invalidation.
+    pub(crate) fn note_directory_dropped(&self, id: NodeId) {
+        if let Ok(dir) = self.index.lock().dir_mut(id)
+            && dir.in_kernel == InKernel::Invalidated
+        {
+            dir.in_kernel = InKernel::Dropped;
+        }
+    }
+
+    /// Returns whether there are references to a node.
+    pub(crate) fn is_referred_to(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(crate::store::index::node::Node::is_referred_to)
+    }
+
+    /// Releases `n` references to a node.
+    pub(crate) fn release(&self, id: NodeId, n: u64) {
+        self.index.lock().release(id, n);
+    }
+
+    /// Returns whether `dir` is the parent directory of a node.
+    pub(crate) fn stands_in(&self, id: NodeId, dir: NodeId) -> bool {
+        let index = self.index.lock();
+        index.get(id).is_ok_and(|node| index.parent_of(node) == dir)
+    }
+
+    /// A linked node's parent directory.
+    pub(crate) fn parent(&self, id: NodeId) -> Result<NodeId> {
+        let index = self.index.lock();
+        let parent = index.get(id)?.parent;
+        Ok(index.id_of(parent))
+    }
+
+    /// Returns whether a name that a lookup did not find is really absent, rather than expired or hidden by a removal.
+    /// An expired or hidden name can reappear without the kernel being told, so the kernel must not cache it as
+    /// missing.
+    pub(crate) fn is_absent(&self, parent: NodeId, name: &[u8]) -> bool {
+        // During a removal no name is certain to stay absent, since the removal may recreate the tenant's
+        // directories when it ends.
+        let is_closed = self
+            .records
+            .tenant_epoch_of(parent)
+            .is_ok_and(|tenant_epoch| tenant_epoch.fence.closed_towards().is_some());
+        let hides_values = self.lifetimes.ttls().is_used() || self.disk.health().has_ever_failed();
+        !is_closed && (!hides_values || self.records.child(parent, name).is_none())
+    }
+
+    /// The directory and name that a key has, or would have if it existed.
+    pub(crate) fn place_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
+        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        self.index.lock().place_of_key(tenant_epoch.number, key)
+    }
+
+    /// The directory node that holds a tenant's pathless keys, which no path can name.
+    pub(crate) fn unspelled(&self, tenant: &Tenant) -> Result<NodeId> {
+        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        Ok(self.index.lock().tenants[tenant_epoch.number as usize].unspelled)
+    }
+
+    /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the
+    /// directory of pathless keys, where it is the tenant's directory.
+    pub(crate) fn governing(&self, dir: NodeId) -> NodeId {
+        let index = self.index.lock();
+        let tenant = index.tenant_of(dir).ok().filter(|t| t.unspelled == dir);
+        tenant.map_or(dir, |t| t.node)
+    }
+
+    /// Returns whether a node is a directory that its tenant keeps across the removal in progress.
+    pub(crate) fn outlasts_removal(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
+    }
+
+    /// Returns whether a node still exists but is hidden by a removal.
+    pub(crate) fn is_hidden(&self, id: NodeId) -> bool {
+        let index = self.index.lock();
+        index.get(id).is_ok() && index.is_hidden(id)
+    }
+
+    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
+    /// on meanwhile.
+    pub(crate) fn check(&self) -> Vec<String> {
+        let (_alone, mut found) = (self.index.auditing.lock(), Vec::new());
+        let step = LongStep::begin(Phase::Checking);
+        loop {
+            let mut index = self.index.lock();
+            // The audit changes nothing that a check could find.
+            let (slots, sums) =
+                index.index.as_deref_mut().expect("it is held").nodes.audit(limits::VISITED_AT_ONCE);
+            slots.for_each(|slot| index.check_node(slot, &mut found));
+            if let Some(sums) = sums {
+                index.check_totals(&sums, &mut found);
+                return found;
+            }
+            Guard::unlock_fair(index);
+            step.advance(limits::VISITED_AT_ONCE);
+        }
+    }
+
+    /// Corrupts a tenant's key count, for tests of [`KeyTree::check`].
+    #[cfg(test)]
+    pub(crate) fn miscount(&self, tenant: crate::key::Tenant) {
+        let mut index = self.index.lock();
+        let entry = index.tenants.iter_mut().find(|t| t.home.tenant == tenant);
+        entry.expect("the tenant is there").usage.keys += 1;
+        index.changed = false;
+    }
+
+    /// How many keys the store has.
+    pub(crate) fn key_count(&self) -> u64 {
+        self.index.lock().usage.keys
+    }
+
+    /// Counts a node's file as open until the returned guard is dropped.
+    pub(crate) fn keep_open(&self, id: NodeId) -> OpenGuard {
+        OpenGuard::new(&self.index, id)
+    }
+}

@@ -1,0 +1,60 @@
+//! Finds a tenant's node, and the epoch and the limits that programs see.
+
+use super::KeyTree;
+use crate::error::{Error, Kind, Result};
+use crate::key::{Epoch, Tenant};
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::index::NodeId;
+use crate::store::records::tenant_limits::TenantLimits;
+
+impl KeyTree {
+    /// The number under which programs know an epoch of a tenant.
+    pub(crate) fn shown_epoch(&self, home: &TenantEpoch) -> Epoch {
+        self.root.storage.shown_epoch(&home.tenant, home.epoch)
+    }
+
+    /// Refuses a conditional write whose value belongs to another epoch than its writer expects.
+    pub(crate) fn require_epoch(&self, home: &TenantEpoch, expected: Epoch) -> Result<()> {
+        let epoch = self.shown_epoch(home);
+        if epoch == expected {
+            return Ok(());
+        }
+        let why = format!("the writer expects epoch {expected}, but the value belongs to epoch {epoch}");
+        Err(Error::new(Kind::Stale, why))
+    }
+
+    /// Returns whether the fence of a node's tenant refuses changes for now.
+    pub(crate) fn is_fenced(&self, id: NodeId) -> bool {
+        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| {
+            tenant_epoch.fence.enter(tenant_epoch.epoch).is_err_and(|e| e.kind() == Kind::Busy)
+        })
+    }
+
+    /// The directory node of a tenant.
+    pub(crate) fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
+        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        Ok(self.index.lock().tenants[tenant_epoch.number as usize].node)
+    }
+
+    /// Finds the tenant whose directory node has this slot of the index.
+    pub(crate) fn tenant_in_slot(&self, slot: u32) -> Result<Tenant> {
+        let index = self.index.lock();
+        let number = index.nodes.get(slot as usize).map(|node| node.tenant as usize);
+        let entry = number.and_then(|number| index.tenants.get(number));
+        entry
+            .filter(|t| t.live && t.node.slot() == slot)
+            .map(|t| t.home.tenant.clone())
+            .ok_or_else(|| Error::new(Kind::NotFound, "no such tenant any more"))
+    }
+
+    /// Finds the directory node of a tenant by its slot in the index.
+    pub(crate) fn node_in_slot(&self, slot: u32) -> Result<NodeId> {
+        self.tenant_in_slot(slot).and_then(|t| self.tenant_node(&t))
+    }
+
+    /// A tenant's own limits.
+    pub(crate) fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
+        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        Ok(TenantLimits::of(&self.index.lock().tenants[tenant_epoch.number as usize]))
+    }
+}
