@@ -16,7 +16,9 @@ use crate::store::counting::shared::HasCounters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
 use crate::store::epoch::home::TenantEpoch;
+use crate::store::evict::Opener;
 use crate::store::eviction::Evicting;
+use crate::store::hits::HitCounter;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
 use crate::store::index::listing::Listing;
@@ -28,8 +30,6 @@ use crate::store::namespace::misfits::Misfits;
 use crate::store::open_writes::Writes;
 use crate::store::quotas::Quotas;
 use crate::store::quotas::size::MountSizes;
-use crate::store::reading::client_threads::ClientThreads;
-use crate::store::reading::hits::PendingHits;
 use crate::store::records::Records;
 use crate::store::records::tenant_limits::TenantLimits;
 use crate::store::recovery::opening::open_base;
@@ -49,6 +49,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) hits: Arc<HitCounter>,
     pub(super) tree: Arc<KeyTree>,
     pub(super) removing: Arc<Removing>,
     pub(super) capacity: Arc<Capacity>,
@@ -71,13 +72,11 @@ pub struct Store {
     pub(super) survivors_state: SurvivorsState,
     pub(super) declared: Declared,
     pub(super) misfits: crate::sync::Mutex<Misfits>,
-    pub(super) pending_hits: PendingHits,
-    pub(super) clients: ClientThreads,
     /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { tree, capacity, meter, horizon, settings, root });
+tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -133,7 +132,9 @@ impl Store {
         let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &evicting));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
         let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
+        let hits = Arc::new(HitCounter::new(&base, &quotas));
         let store = Arc::new(Store {
+            hits,
             tree,
             removing,
             capacity,
@@ -155,8 +156,6 @@ impl Store {
             survivors_state: SurvivorsState::new(device),
             declared: Default::default(),
             misfits: Default::default(),
-            pending_hits: Default::default(),
-            clients: Default::default(),
             root: base.root,
         });
         base.counters.bind(&store);
@@ -197,6 +196,10 @@ impl Store {
 
     pub(crate) fn tree(&self) -> &Arc<KeyTree> {
         &self.tree
+    }
+
+    pub(crate) fn hits(&self) -> &Arc<HitCounter> {
+        &self.hits
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -786,5 +789,18 @@ impl Store {
     /// A tenant's own limits.
     pub fn tenant_limits(&self, tenant: &Tenant) -> Result<TenantLimits> {
         self.tree.tenant_limits(tenant)
+    }
+
+    /// Counts a miss for the tenant of a directory. A missing name in the root is a tenant, not a key, and is
+    /// not counted.
+    #[deprecated(note = "the mount counts misses itself")]
+    pub fn count_miss(&self, dir: NodeId) {
+        self.hits.count_miss(dir)
+    }
+
+    /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes
+    /// read.
+    pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
+        self.hits.touch(id, opener)
     }
 }

@@ -6,10 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::key::{Epoch, Key, Tenant};
+use crate::key::{Digest, Epoch, Key, Tenant};
+use crate::os::Timespec;
 use crate::store::epoch::home::TenantEpoch;
+use crate::store::evict::Opener;
 use crate::store::evict::node_id::NodeId;
+use crate::store::hits::client_threads::ClientThread;
+use crate::store::hits::counting::NewName;
+use crate::store::index::check::Guard;
 use crate::store::report::events::{FeedEvent, FeedSink};
+use crate::store::report::sizing::SizingReport;
 use crate::store::{MissingDrive, StandInCause, Store};
 
 impl Store {
@@ -120,5 +126,72 @@ impl Store {
 
     pub(crate) fn is_fenced(&self, id: NodeId) -> bool {
         self.tree.is_fenced(id)
+    }
+
+    pub(super) fn count_hit_locked(&self, index: Guard<'_>, id: NodeId, digest: Digest, size_bytes: u64) {
+        self.hits.count_hit_locked(index, id, digest, size_bytes)
+    }
+
+    pub(crate) fn count_read_bytes(&self, id: NodeId, size_bytes: u64) {
+        self.hits.count_read_bytes(id, size_bytes)
+    }
+
+    pub(super) fn with_thread<T>(&self, tid: u32, change: impl FnOnce(&mut ClientThread) -> T) -> T {
+        self.hits.with_thread(tid, change)
+    }
+
+    pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
+        self.hits.note_missing(tid, dir, name)
+    }
+
+    pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
+        self.hits.count_batched_miss(dir, name)
+    }
+
+    pub(crate) fn note_new_name(&self, tid: u32, dir: NodeId, name: &[u8], how: NewName) {
+        self.hits.note_new_name(tid, dir, name, how)
+    }
+
+    pub(super) fn commit_misses(&self) {
+        self.hits.commit_misses()
+    }
+
+    pub(super) fn note_read_write(&self, id: NodeId, modified: Timespec) {
+        self.hits.note_read_write(id, modified)
+    }
+
+    pub(super) fn end_read_write(&self, id: NodeId, file: &File) {
+        self.hits.end_read_write(id, file)
+    }
+
+    pub(crate) fn mark_used(&self, id: NodeId, opener: Option<Opener>) -> bool {
+        self.hits.mark_used(id, opener)
+    }
+
+    pub(super) fn sample_miss(&self, index: Guard<'_>, tenant: &Tenant, dir: NodeId, name: &[u8]) {
+        self.hits.sample_miss(index, tenant, dir, name)
+    }
+
+    pub(super) fn sample_hit(&self, index: Guard<'_>, id: NodeId, digest: Digest) {
+        self.hits.sample_hit(index, id, digest)
+    }
+
+    pub(super) fn sample_put(&self, index: Guard<'_>, id: NodeId, digest: Digest, replaces: bool) {
+        self.hits.sample_put(index, id, digest, replaces)
+    }
+
+    pub(super) fn sample_rename(
+        &self,
+        index: Guard<'_>,
+        id: NodeId,
+        from: Digest,
+        to: Digest,
+        replaces: bool,
+    ) {
+        self.hits.sample_rename(index, id, from, to, replaces)
+    }
+
+    pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
+        self.hits.sizing(only)
     }
 }

@@ -60,7 +60,7 @@ pub(in crate::store) struct Tenant {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Access {
     pub(super) by: Use,
-    pub(super) tenant: Tenant,
+    pub(in crate::store) tenant: Tenant,
     pub(super) id: NodeId,
     pub(super) publishes: bool,
 }

@@ -22,14 +22,14 @@ const MIN_SAMPLED_KEYS: usize = MAX_SAMPLED_KEYS / 16;
 
 /// A use of a key, with the limits that apply to it now.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Access {
-    pub(super) digest: u64,
-    pub(super) tenant: u32,
+pub(in crate::store) struct Access {
+    pub(in crate::store) digest: u64,
+    pub(in crate::store) tenant: u32,
     /// The bytes that the value counts against the quotas.
-    pub(super) bytes: u64,
+    pub(in crate::store) bytes: u64,
     /// The bytes that the store and the tenant may hold before eviction.
-    pub(super) limits: Limits,
-    pub(super) is_evictable: bool,
+    pub(in crate::store) limits: Limits,
+    pub(in crate::store) is_evictable: bool,
 }
 
 /// A key that at least one simulated store holds.
@@ -49,7 +49,7 @@ enum LastUse {
     Put(Missed),
 }
 
-pub(super) struct Estimator {
+pub(in crate::store) struct Estimator {
     policy: (PolicyName, EvictOptions),
     /// Keys whose digest begins with this many zero bits are sampled.
     zero_bits: u32,
@@ -76,7 +76,7 @@ impl Estimator {
     }
 
     /// Records that a value was opened for reading.
-    pub(super) fn hit(&mut self, access: Access) {
+    pub(in crate::store) fn hit(&mut self, access: Access) {
         self.tallies(access.tenant).into_iter().for_each(Tally::count_hit);
         if !self.is_sampled(access.digest) {
             return;
@@ -94,7 +94,7 @@ impl Estimator {
     /// Records a look-up of a missing key. The miss counts only if a simulated store has the key, and only once
     /// until the key is put again. Raw look-up counts would mislead: the kernel answers repeated look-ups itself,
     /// and creates and renames also look names up.
-    pub(super) fn miss(&mut self, digest: u64) {
+    pub(in crate::store) fn miss(&mut self, digest: u64) {
         if !self.is_sampled(digest) {
             return;
         }
@@ -107,13 +107,13 @@ impl Estimator {
     }
 
     /// Records a put. An overwrite (`replaces`) is a miss at every simulated size, since a larger store would not have avoided it.
-    pub(super) fn put(&mut self, access: Access, replaces: bool) {
+    pub(in crate::store) fn put(&mut self, access: Access, replaces: bool) {
         self.record_put(access, replaces, Arrival::Written);
     }
 
     /// Records a rename from the key with the digest `from`. A value that was never read under its old name is
     /// taken to be a temporary file, so its put is counted only for the new name.
-    pub(super) fn renamed(&mut self, from: u64, access: Access, replaces: bool) {
+    pub(in crate::store) fn renamed(&mut self, from: u64, access: Access, replaces: bool) {
         if self.is_sampled(from) {
             if let Some(&Sampled { tenant, last: LastUse::Put(missed), .. }) = self.keys.get(&from) {
                 let weight = self.weight();
@@ -158,7 +158,7 @@ impl Estimator {
     }
 
     /// The estimates of a tenant, or of the store.
-    pub(super) fn estimates(&self, tenant: Option<u32>, quota_bytes: u64) -> Estimates {
+    pub(in crate::store) fn estimates(&self, tenant: Option<u32>, quota_bytes: u64) -> Estimates {
         let tally = tenant.map_or(Some(&self.store), |tenant| self.tenants.get(&tenant));
         tally.unwrap_or(&Tally::default()).estimates(quota_bytes)
     }

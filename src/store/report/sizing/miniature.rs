@@ -22,9 +22,9 @@ pub(super) enum Arrival {
 
 /// The bytes that the store and a tenant may hold before eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Limits {
-    pub(super) store_bytes: u64,
-    pub(super) tenant_bytes: Option<u64>,
+pub(in crate::store) struct Limits {
+    pub(in crate::store) store_bytes: u64,
+    pub(in crate::store) tenant_bytes: Option<u64>,
 }
 
 pub(super) struct Miniature {

@@ -6,8 +6,8 @@
 //! To get the estimates, the daemon simulates its eviction policy on a sample of at most 32,768 keys. The
 //! simulation takes up to 12 MiB of memory, and gives older traffic less and less weight.
 
-mod estimator;
-mod miniature;
+pub(in crate::store) mod estimator;
+pub(in crate::store) mod miniature;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -17,17 +17,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::config::StoreSettings;
-use crate::key::{Digest, RecordKind, Tenant};
-use crate::store::Store;
-use crate::store::index::NodeId;
-use crate::store::index::check::Guard;
+use crate::key::Digest;
 use crate::sync::Mutex;
-use estimator::{Access, Estimator};
-use miniature::Limits;
+use estimator::Estimator;
+
 pub(crate) use tally::Estimates;
 
 /// Estimates the hit ratio at other quotas.
-pub(in crate::store) struct Sizing(Mutex<Estimator>);
+pub(in crate::store) struct Sizing(pub(in crate::store) Mutex<Estimator>);
 
 tables!(Sizing { 0 });
 
@@ -57,82 +54,5 @@ impl Sizing {
     /// quota) all of them.
     pub(in crate::store) fn quota_changed(&self, tenant: Option<u32>) {
         self.0.lock().quota_changed(tenant);
-    }
-}
-
-impl Store {
-    /// Records for the estimates that a look-up found no entry `name` in a directory of a tenant.
-    pub(in crate::store) fn sample_miss(&self, index: Guard<'_>, tenant: &Tenant, dir: NodeId, name: &[u8]) {
-        let Ok(key) = index.key_in(dir, name) else { return };
-        drop(index);
-        let digest = Digest::of(tenant, key.as_bytes(), RecordKind::File);
-        self.sizing.0.lock().miss(digest.low());
-    }
-
-    /// Records for the estimates that a value was opened for reading.
-    pub(in crate::store) fn sample_hit(&self, index: Guard<'_>, id: NodeId, digest: Digest) {
-        if let Some(access) = self.access(index, id, digest) {
-            self.sizing.0.lock().hit(access);
-        }
-    }
-
-    /// Records for the estimates that a value was published, perhaps in place of another one.
-    pub(in crate::store) fn sample_put(&self, index: Guard<'_>, id: NodeId, digest: Digest, replaces: bool) {
-        if let Some(access) = self.access(index, id, digest) {
-            self.sizing.0.lock().put(access, replaces);
-        }
-    }
-
-    /// Records for the estimates that a value was renamed from one key to another, perhaps in place of another one.
-    pub(in crate::store) fn sample_rename(
-        &self,
-        index: Guard<'_>,
-        id: NodeId,
-        from: Digest,
-        to: Digest,
-        replaces: bool,
-    ) {
-        if let Some(access) = self.access(index, id, to) {
-            self.sizing.0.lock().renamed(from.low(), access, replaces);
-        }
-    }
-
-    fn access(&self, index: Guard<'_>, id: NodeId, digest: Digest) -> Option<Access> {
-        let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
-        let tenant = index.tenant_of(id).ok()?;
-        // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average
-        // usage.
-        let quota = &self.settings.quota;
-        let store_bytes = self.quotas().quota_bytes() / 200
-            * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
-        Some(Access {
-            digest: digest.low(),
-            tenant: node.tenant,
-            // At least 1, since the estimator takes a tenant with 0 bytes to have no keys.
-            bytes: (node.blocks * 512).max(1),
-            limits: Limits { store_bytes, tenant_bytes: tenant.quota_bytes },
-            is_evictable: self.settings.evicts && !tenant.never_evicts(),
-        })
-    }
-
-    /// The estimates of the store and its tenants; or of one tenant alone.
-    pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
-        let (index, store_quota) = (self.index.lock(), self.quotas().quota_bytes());
-        let estimator = self.sizing.0.lock();
-        let mut report =
-            SizingReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };
-        for tenant in
-            index.tenants.iter().filter(|t| t.live && only.is_none_or(|only| t.home.tenant == *only))
-        {
-            let quota = tenant.quota_bytes.map_or(store_quota, |own| own.min(store_quota));
-            let estimates = estimator.estimates(Some(tenant.home.number), quota);
-            if only.is_some() {
-                report.whole = estimates.clone();
-            }
-            if estimates.hit_ratio.is_some() {
-                report.tenants.insert(tenant.home.tenant.to_string(), estimates);
-            }
-        }
-        report
     }
 }

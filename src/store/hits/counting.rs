@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use hashbrown::{DefaultHashBuilder, HashMap};
 
+use super::HitCounter;
 use super::client_threads::{ClientThread, PendingMiss};
 use crate::key::{Digest, RecordKind};
 use crate::os::{self, Timespec};
-use crate::store::Store;
 use crate::store::counters::Counters;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
@@ -46,10 +46,10 @@ pub(crate) enum NewName {
     Exclusive,
 }
 
-impl Store {
+impl HitCounter {
     /// Adds one to a counter of the store, and to the same counter of a tenant.
     fn increment(&self, tenant: &Counters, counter: impl Fn(&Counters) -> &AtomicU64) {
-        for counters in [&self.counters, tenant] {
+        for counters in [self.counters.get().counters(), tenant] {
             counter(counters).fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -67,7 +67,13 @@ impl Store {
 
     /// Counts a hit, and adds `size_bytes` to the tenant's bytes read. For callers that already hold the index lock
     /// and know the key's digest.
-    pub(super) fn count_hit_locked(&self, mut index: Guard<'_>, id: NodeId, digest: Digest, size_bytes: u64) {
+    pub(in crate::store) fn count_hit_locked(
+        &self,
+        mut index: Guard<'_>,
+        id: NodeId,
+        digest: Digest,
+        size_bytes: u64,
+    ) {
         if let Ok(tenant) = index.tenant_of(id) {
             self.increment(&tenant.home.counters, |c| &c.hits);
             let number = tenant.home.number;
@@ -77,7 +83,7 @@ impl Store {
     }
 
     /// Adds `size_bytes` to the tenant's bytes read, unless the value has been unlinked. Call it after
-    /// [`Store::touch`], which counts the hit but no bytes.
+    /// [`HitCounter::touch`], which counts the hit but no bytes.
     pub(crate) fn count_read_bytes(&self, id: NodeId, size_bytes: u64) {
         let mut index = self.index.lock();
         if let Ok(tenant) = index.linked(id).map(|node| node.tenant) {
@@ -87,8 +93,7 @@ impl Store {
 
     /// Counts a miss for the tenant of a directory. A missing name in the root is a tenant, not a key, and is
     /// not counted.
-    #[deprecated(note = "the mount counts misses itself")]
-    pub fn count_miss(&self, dir: NodeId) {
+    pub(crate) fn count_miss(&self, dir: NodeId) {
         if let Ok(tenant) = self.index.lock().tenant_of(dir) {
             self.increment(&tenant.home.counters, |c| &c.misses);
         }
@@ -182,7 +187,7 @@ impl Store {
 
     /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes
     /// read.
-    pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
+    pub(crate) fn touch(&self, id: NodeId, opener: Option<Opener>) {
         if self.mark_used(id, opener) {
             self.count_hit(id, 0);
         }

@@ -1,0 +1,46 @@
+//! `HitCounter` counts hits and misses, and feeds the estimator of hit ratios. It owns the hits and misses that are
+//! not certain yet.
+//!
+//! It may call `Quotas`.
+
+pub(super) mod client_threads;
+pub(super) mod counting;
+mod sampling;
+
+use std::sync::Arc;
+
+use crate::config::StoreSettings;
+use crate::store::base::BaseParts;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::index::check::Checked;
+use crate::store::quotas::Quotas;
+use crate::store::report::sizing::Sizing;
+use client_threads::ClientThreads;
+use counting::PendingHits;
+
+/// Counts hits and misses.
+pub(crate) struct HitCounter {
+    pending_hits: PendingHits,
+    clients: ClientThreads,
+    quotas: Arc<Quotas>,
+    index: Arc<Checked>,
+    sizing: Arc<Sizing>,
+    counters: Arc<SharedCounters>,
+    settings: Arc<StoreSettings>,
+}
+
+tables!(HitCounter { pending_hits, clients } except { quotas, index, sizing, settings });
+
+impl HitCounter {
+    pub(super) fn new(base: &BaseParts, quotas: &Arc<Quotas>) -> Self {
+        HitCounter {
+            pending_hits: PendingHits::default(),
+            clients: ClientThreads::default(),
+            quotas: Arc::clone(quotas),
+            index: Arc::clone(&base.index),
+            sizing: Arc::clone(&base.sizing),
+            counters: Arc::clone(&base.counters),
+            settings: Arc::clone(&base.settings),
+        }
+    }
+}
