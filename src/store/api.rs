@@ -30,7 +30,9 @@ use crate::store::namespace::misfits::Misfits;
 use crate::store::open_writes::Writes;
 use crate::store::quotas::Quotas;
 use crate::store::quotas::size::MountSizes;
+use crate::store::reading::ValueReader;
 use crate::store::records::Records;
+use crate::store::records::open::OpenValue;
 use crate::store::records::tenant_limits::TenantLimits;
 use crate::store::recovery::opening::open_base;
 use crate::store::removal::Removing;
@@ -49,6 +51,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) reader: Arc<ValueReader>,
     pub(super) hits: Arc<HitCounter>,
     pub(super) tree: Arc<KeyTree>,
     pub(super) removing: Arc<Removing>,
@@ -76,7 +79,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { tree, capacity, meter, horizon, settings, root });
+tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -133,7 +136,9 @@ impl Store {
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
         let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
         let hits = Arc::new(HitCounter::new(&base, &quotas));
+        let reader = Arc::new(ValueReader::new(&base, &records, &lifetimes, &tree, &hits));
         let store = Arc::new(Store {
+            reader,
             hits,
             tree,
             removing,
@@ -200,6 +205,10 @@ impl Store {
 
     pub(crate) fn hits(&self) -> &Arc<HitCounter> {
         &self.hits
+    }
+
+    pub(crate) fn reader(&self) -> &Arc<ValueReader> {
+        &self.reader
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -802,5 +811,56 @@ impl Store {
     /// read.
     pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
         self.hits.touch(id, opener)
+    }
+
+    /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has
+    /// expired.
+    pub fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+        self.reader.open_value(id, opener)
+    }
+
+    /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
+    /// another thread holds its key's lock.
+    pub fn is_cold(&self, id: NodeId) -> bool {
+        self.reader.is_cold(id)
+    }
+
+    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
+    /// writer, to copy it out of the attached directory.
+    pub fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
+        self.reader.prepares_first(id, writes)
+    }
+
+    /// The target of a symbolic link.
+    pub fn read_link(&self, id: NodeId) -> Result<Vec<u8>> {
+        self.reader.read_link(id)
+    }
+
+    /// Lists all values below the directory `at`, starting with the one that would be evicted last. If `at` is a
+    /// value, lists only that value.
+    pub fn hottest(&self, at: NodeId) -> Vec<NodeId> {
+        self.reader.hottest(at)
+    }
+
+    /// Opens a value without counting a hit or a use. `None` if it is gone.
+    pub fn open_uncounted(&self, id: NodeId) -> Result<Option<OpenValue>> {
+        self.reader.open_uncounted(id)
+    }
+
+    /// Returns whether records get a checksum.
+    pub fn keeps_checksums(&self) -> bool {
+        self.reader.keeps_checksums()
+    }
+
+    /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
+    /// record never gets a checksum.
+    pub fn note_unseen(&self, id: NodeId) {
+        self.reader.note_unseen(id)
+    }
+
+    /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
+    /// take long.
+    pub fn verifies_first(&self, id: NodeId) -> bool {
+        self.reader.verifies_first(id)
     }
 }

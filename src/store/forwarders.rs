@@ -7,13 +7,17 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::key::{Digest, Epoch, Key, Tenant};
-use crate::os::Timespec;
+use crate::os::{Attr, Handles, Timespec};
+use crate::store::disk::checksum::{StreamingChecksum, Summed};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
 use crate::store::evict::node_id::NodeId;
 use crate::store::hits::client_threads::ClientThread;
 use crate::store::hits::counting::NewName;
 use crate::store::index::check::Guard;
+use crate::store::records::lookup::LockedKey;
+use crate::store::records::open::OpenValue;
+use crate::store::refused_loans::LoanRefusal;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
 use crate::store::{MissingDrive, StandInCause, Store};
@@ -193,5 +197,65 @@ impl Store {
 
     pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
         self.hits.sizing(only)
+    }
+
+    pub(crate) fn value_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
+        self.reader.value_in(dir, name)
+    }
+
+    pub(crate) fn lend_value(
+        &self,
+        id: NodeId,
+        opener: Option<Opener>,
+        through: &Handles,
+        may_read: impl FnOnce(&File, Attr) -> Result<()>,
+    ) -> Result<Option<File>> {
+        self.reader.lend_value(id, opener, through, may_read)
+    }
+
+    pub(crate) fn count_refused_loan(&self, id: NodeId, why: LoanRefusal) {
+        self.reader.count_refused_loan(id, why)
+    }
+
+    pub(crate) fn prepare_to_lend(&self, id: NodeId, through: &Handles) {
+        self.reader.prepare_to_lend(id, through)
+    }
+
+    pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+        self.reader.open_without_hit(id, opener)
+    }
+
+    pub(super) fn open_checked(&self, id: NodeId) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
+        self.reader.open_checked(id)
+    }
+
+    pub(super) fn count_open(
+        &self,
+        locked: &LockedKey<'_>,
+        value: &OpenValue,
+        opener: Option<Opener>,
+        is_hit: bool,
+    ) {
+        self.reader.count_open(locked, value, opener, is_hit)
+    }
+
+    pub(crate) fn is_large(&self, id: NodeId) -> bool {
+        self.reader.is_large(id)
+    }
+
+    pub(super) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<Summed> {
+        self.reader.sum_unlocked(id, file)
+    }
+
+    pub(super) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
+        self.reader.still_holds(id, sum, size_bytes)
+    }
+
+    pub(super) fn verify_first(&self, id: NodeId) -> Result<()> {
+        self.reader.verify_first(id)
+    }
+
+    pub(super) fn new_checksum(&self) -> Option<Arc<StreamingChecksum>> {
+        self.reader.new_checksum()
     }
 }

@@ -2,16 +2,16 @@
 
 use std::fs::File;
 
+use super::ValueReader;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::os::lending::MAPPED_ID;
 use crate::os::{Attr, Handles};
-use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::refused_loans::LoanRefusal;
 
-impl Store {
+impl ValueReader {
     /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a directory, a
     /// symbolic link or a pathless key.
     pub(crate) fn value_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
@@ -23,14 +23,14 @@ impl Store {
         }
         drop(index);
         let is_in_doubt = self.disk.health().is_in_doubt(id.0);
-        let is_there = match is_in_doubt || self.lifetimes().ttls().lacks_deadlines() {
-            true => self.attr(id)?.is_some(),
-            false => !self.has_expired(id),
+        let is_there = match is_in_doubt || self.lifetimes.ttls().lacks_deadlines() {
+            true => self.tree.attr(id)?.is_some(),
+            false => !self.lifetimes.has_expired(id),
         };
         Ok(is_there.then_some(id))
     }
 
-    /// Like [`Store::open_value`], but opens the record `through` a lending mount, if `may_read` allows it. A failure counts no hit.
+    /// Like [`ValueReader::open_value`], but opens the record `through` a lending mount, if `may_read` allows it. A failure counts no hit.
     pub(crate) fn lend_value(
         &self,
         id: NodeId,
@@ -45,7 +45,7 @@ impl Store {
             return Err(refused());
         }
         let Some((locked, value)) = self.open_checked(id)? else { return Ok(None) };
-        if self.records().is_attached(id) {
+        if self.records.is_attached(id) {
             self.count_refused_loan(id, LoanRefusal::Attached);
             return Err(refused());
         }
@@ -54,7 +54,7 @@ impl Store {
         }
         may_read(&value.file, value.attr)?;
         // After the record's deletion, the node's handle is the only way to ask about it.
-        let handle = self.records().note_handle(id, &value.file);
+        let handle = self.records.note_handle(id, &value.file);
         let opened = through.open(handle);
         // In the lending mount, the daemon has only the rights of others.
         if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
@@ -67,17 +67,17 @@ impl Store {
 
     /// Counts a refusal for the tenant of a value or directory.
     pub(crate) fn count_refused_loan(&self, id: NodeId, why: LoanRefusal) {
-        if let Ok(home) = self.home_of(id) {
+        if let Ok(home) = self.records.tenant_epoch_of(id) {
             self.index.lock().traffic.count_refused_loan(home.number, why);
         }
     }
 
-    /// Reads from the disk what [`Store::lend_value`] needs: the record's inode, and the block in which the kernel looks for an ACL.
+    /// Reads from the disk what [`ValueReader::lend_value`] needs: the record's inode, and the block in which the kernel looks for an ACL.
     pub(crate) fn prepare_to_lend(&self, id: NodeId, through: &Handles) {
         let handle = || self.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
         // This finds the handle, if the record's path is not cached.
         if !handle().is_known() {
-            drop(self.attr(id));
+            drop(self.tree.attr(id));
         }
         drop(through.open(handle()));
     }

@@ -1,20 +1,20 @@
 //! A get: from a node of the index to its open, validated record.
 //!
-//! [`Store::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the checksum once after an unclean stop, lock the key,
+//! [`ValueReader::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the checksum once after an unclean stop, lock the key,
 //! open the record, check it for a write error and for its time to live, and count the use. A record that is missing or invalid is a miss, and leaves the index.
 
+use super::ValueReader;
 use crate::at_once::at_once;
-use crate::error::Result;
-use crate::store::Store;
+use crate::error::{Error, Kind, Result};
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 
-impl Store {
+impl ValueReader {
     /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has
     /// expired.
-    pub fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+    pub(crate) fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
         self.open_and_count(id, opener, true)
     }
 
@@ -31,27 +31,27 @@ impl Store {
     }
 
     /// All steps of a get but the count. The key stays locked.
-    pub(super) fn open_checked(&self, id: NodeId) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
-        if self.is_hidden(id) || self.disk.health().is_failed() {
+    pub(in crate::store) fn open_checked(&self, id: NodeId) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
+        if self.tree.is_hidden(id) || self.disk.health().is_failed() {
             return Ok(None);
         }
         self.verify_first(id)?;
-        let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
-        let Some(value) = self.records().open_linked(&locked)? else { return Ok(None) };
-        if !self.records().is_attached(id) && self.horizon.is_lost(id.0, &value.file, &value.attr)? {
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
+        let Some(value) = self.records.open_linked(&locked)? else { return Ok(None) };
+        if !self.records.is_attached(id) && self.horizon.is_lost(id.0, &value.file, &value.attr)? {
             drop(locked);
-            return self.records().drop_if_lost(id).map(|()| None);
+            return self.records.drop_if_lost(id).map(|()| None);
         }
         Ok((!self.is_value_expired(id, &value)?).then_some((locked, value)))
     }
 
     /// Returns whether an open value's time to live has passed. An attached value is not checked.
     fn is_value_expired(&self, id: NodeId, value: &OpenValue) -> Result<bool> {
-        Ok(value.span.is_none() && self.lifetimes().is_expired(id, &value.file, &value.attr)?)
+        Ok(value.span.is_none() && self.lifetimes.is_expired(id, &value.file, &value.attr)?)
     }
 
     /// Counts an open as a use in the eviction order, and as a hit if `is_hit`.
-    pub(super) fn count_open(
+    pub(in crate::store) fn count_open(
         &self,
         locked: &LockedKey<'_>,
         value: &OpenValue,
@@ -61,7 +61,7 @@ impl Store {
         let mut index = self.index.lock();
         index.opened(locked.id, opener, Some(value.attr.size_bytes));
         if is_hit {
-            self.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
+            self.hits.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
         }
     }
 
@@ -74,7 +74,7 @@ impl Store {
 
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
     /// another thread holds its key's lock.
-    pub fn is_cold(&self, id: NodeId) -> bool {
+    pub(crate) fn is_cold(&self, id: NodeId) -> bool {
         {
             let index = self.index.lock();
             let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
@@ -84,7 +84,7 @@ impl Store {
                 return false;
             }
         }
-        let probe = || match self.records().lock_key(id)? {
+        let probe = || match self.records.lock_key(id)? {
             Some(locked) => Ok(locked.tenant_epoch.dir.open_known(locked.place.path())?.is_none()),
             None => Ok(false),
         };
@@ -93,7 +93,18 @@ impl Store {
 
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
     /// writer, to copy it out of the attached directory.
-    pub fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
-        self.verifies_first(id) || (writes && self.records().is_attached(id))
+    pub(crate) fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
+        self.verifies_first(id) || (writes && self.records.is_attached(id))
+    }
+
+    /// The target of a symbolic link.
+    pub(crate) fn read_link(&self, id: NodeId) -> Result<Vec<u8>> {
+        let link = self
+            .open_without_hit(id, None)?
+            .ok_or_else(|| Error::new(Kind::NotFound, "no such symbolic link any more"))?;
+        let mut target = Vec::with_capacity(link.attr.size_bytes as usize);
+        std::io::Read::read_to_end(&mut &link.file, &mut target)
+            .map_err(|e| Error::os("cannot read a symbolic link", e))?;
+        Ok(target)
     }
 }

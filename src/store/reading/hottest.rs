@@ -1,8 +1,8 @@
 //! Lists and opens values, starting with those that would be evicted last, without changing the eviction order.
 
+use super::ValueReader;
 use crate::error::Result;
 use crate::key::RecordKind;
-use crate::store::Store;
 use crate::store::index::{Index, NodeId, ROOT};
 use crate::store::records::open::OpenValue;
 
@@ -20,11 +20,11 @@ impl Index {
     }
 }
 
-impl Store {
+impl ValueReader {
     /// Lists all values below the directory `at`, starting with the one that would be evicted last. If `at` is a
     /// value, lists only that value.
-    pub fn hottest(&self, at: NodeId) -> Vec<NodeId> {
-        if !self.records().is_directory(at) {
+    pub(crate) fn hottest(&self, at: NodeId) -> Vec<NodeId> {
+        if !self.records.is_directory(at) {
             return vec![at];
         }
         let below = |index: &Index, id, _| index.is_value_below(id, at).then_some(id);
@@ -34,11 +34,11 @@ impl Store {
     }
 
     /// Opens a value without counting a hit or a use. `None` if it is gone.
-    pub fn open_uncounted(&self, id: NodeId) -> Result<Option<OpenValue>> {
-        if self.is_hidden(id) {
+    pub(crate) fn open_uncounted(&self, id: NodeId) -> Result<Option<OpenValue>> {
+        if self.tree.is_hidden(id) {
             return Ok(None);
         }
-        let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
-        self.records().open_linked(&locked)
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
+        self.records.open_linked(&locked)
     }
 }

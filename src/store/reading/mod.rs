@@ -1,5 +1,59 @@
-//! A get, and the counting of hits and misses.
+//! `ValueReader` opens and lends values, and sums and verifies their checksums. It owns no state.
+//!
+//! It may call `HitCounter`, `KeyTree`, `Lifetimes` and `Records`.
 
 mod batches;
 mod get;
 mod hottest;
+mod verify;
+
+use std::sync::Arc;
+
+use crate::config::StoreSettings;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::hits::HitCounter;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::open_writes::Writes;
+use crate::store::records::Records;
+use crate::store::root::run_state::RunState;
+use crate::store::tree::KeyTree;
+
+/// Opens and lends values.
+pub(crate) struct ValueReader {
+    hits: Arc<HitCounter>,
+    tree: Arc<KeyTree>,
+    lifetimes: Arc<Lifetimes>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    run_state: Arc<RunState>,
+    settings: Arc<StoreSettings>,
+}
+
+impl ValueReader {
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        lifetimes: &Arc<Lifetimes>,
+        tree: &Arc<KeyTree>,
+        hits: &Arc<HitCounter>,
+    ) -> Self {
+        ValueReader {
+            hits: Arc::clone(hits),
+            tree: Arc::clone(tree),
+            lifetimes: Arc::clone(lifetimes),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            run_state: Arc::clone(&base.run_state),
+            settings: Arc::clone(&base.settings),
+        }
+    }
+}

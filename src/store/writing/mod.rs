@@ -8,7 +8,6 @@ pub mod publish;
 mod staged;
 mod sync;
 mod unnamed;
-mod verify;
 mod write_watch;
 
 pub use crate::store::disk::checksum;

@@ -3,22 +3,22 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
-use crate::store::Store;
 use crate::store::disk::checksum::{StreamingChecksum, Summed, read_sum};
 use crate::store::index::NodeId;
 use crate::store::record_file::RecordLookup;
 
-impl Store {
+impl ValueReader {
     /// Returns whether records get a checksum.
-    pub fn keeps_checksums(&self) -> bool {
+    pub(crate) fn keeps_checksums(&self) -> bool {
         self.settings.checksum == Checksum::On
     }
 
     /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
     /// record never gets a checksum.
-    pub fn note_unseen(&self, id: NodeId) {
+    pub(crate) fn note_unseen(&self, id: NodeId) {
         if let Ok(node) = self.index.lock().get_mut(id) {
             node.content.unseen = true;
         }
@@ -26,13 +26,13 @@ impl Store {
 
     /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
     /// take long.
-    pub fn verifies_first(&self, id: NodeId) -> bool {
+    pub(crate) fn verifies_first(&self, id: NodeId) -> bool {
         self.run_state.was_unclean() && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
     /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be
     /// read.
-    pub(super) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<Summed> {
+    pub(in crate::store) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<Summed> {
         if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
             return None;
         }
@@ -48,7 +48,7 @@ impl Store {
 
     /// Returns whether a checksum that was computed without the key's lock is still current. Call it under
     /// the lock.
-    pub(super) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
+    pub(in crate::store) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
         sum.edits == self.writes.edits_of(id) && sum.size_bytes == size_bytes
     }
 
@@ -60,10 +60,10 @@ impl Store {
                 return Ok(());
             }
             let edits = self.writes.edits_of(id);
-            let Some(lock) = self.records().lock_key(id)? else { return Ok(()) };
+            let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
             let (tenant_epoch, place) = (Arc::clone(&lock.tenant_epoch), lock.place.clone());
             let RecordLookup::Record(file, _, record) =
-                self.records().open_record(&tenant_epoch, &place, false)?
+                self.records.open_record(&tenant_epoch, &place, false)?
             else {
                 return Ok(());
             };
@@ -84,7 +84,7 @@ impl Store {
             let _lock = match lock {
                 Some(lock) => lock,
                 None => {
-                    let Some(lock) = self.records().lock_key(id)? else { return Ok(()) };
+                    let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
                     if lock.place.digest != place.digest || self.writes.edits_of(id) != edits {
                         continue;
                     }
@@ -92,8 +92,8 @@ impl Store {
                 }
             };
             let digest = place.on_disk(&tenant_epoch).digest;
-            self.records().quarantine(&tenant_epoch, digest, "its content does not match its checksum")?;
-            self.records().forget_linked(id);
+            self.records.quarantine(&tenant_epoch, digest, "its content does not match its checksum")?;
+            self.records.forget_linked(id);
             return Ok(());
         }
         Ok(())
