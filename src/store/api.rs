@@ -25,6 +25,7 @@ use crate::store::index::listing::Listing;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
 use crate::store::namespace::declared::Declared;
 use crate::store::namespace::misfits::Misfits;
 use crate::store::open_writes::Writes;
@@ -51,6 +52,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) mover: Arc<RecordMover>,
     pub(super) reader: Arc<ValueReader>,
     pub(super) hits: Arc<HitCounter>,
     pub(super) tree: Arc<KeyTree>,
@@ -79,7 +81,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -137,7 +139,9 @@ impl Store {
         let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
         let hits = Arc::new(HitCounter::new(&base, &quotas));
         let reader = Arc::new(ValueReader::new(&base, &records, &lifetimes, &tree, &hits));
+        let mover = Arc::new(RecordMover::new(&base, &records, &quotas, &capacity, &removing, &reader));
         let store = Arc::new(Store {
+            mover,
             reader,
             hits,
             tree,
@@ -209,6 +213,10 @@ impl Store {
 
     pub(crate) fn reader(&self) -> &Arc<ValueReader> {
         &self.reader
+    }
+
+    pub(crate) fn mover(&self) -> &Arc<RecordMover> {
+        &self.mover
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -862,5 +870,11 @@ impl Store {
     /// take long.
     pub fn verifies_first(&self, id: NodeId) -> bool {
         self.reader.verifies_first(id)
+    }
+
+    /// Copies a value from the attached legacy directory into a record of the store. Does nothing if the node is gone
+    /// or its value is not in that directory.
+    pub fn migrate(&self, id: NodeId) -> Result<()> {
+        self.mover.migrate(id)
     }
 }

@@ -15,11 +15,14 @@ use crate::store::evict::node_id::NodeId;
 use crate::store::hits::client_threads::ClientThread;
 use crate::store::hits::counting::NewName;
 use crate::store::index::check::Guard;
+use crate::store::moving::backlog::Backlog;
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 use crate::store::refused_loans::LoanRefusal;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
+use crate::store::threads::turn::Turn;
+use crate::store::tree::entry_name::EntryName;
 use crate::store::{MissingDrive, StandInCause, Store};
 
 impl Store {
@@ -257,5 +260,62 @@ impl Store {
 
     pub(super) fn new_checksum(&self) -> Option<Arc<StreamingChecksum>> {
         self.reader.new_checksum()
+    }
+
+    pub(crate) fn backlog_of_mkdir(&self, dir: NodeId, name: &[u8]) -> Option<Backlog> {
+        self.mover.backlog_of_mkdir(dir, name)
+    }
+
+    pub(crate) fn backlog_of_rename(
+        &self,
+        from: EntryName<'_>,
+        to: EntryName<'_>,
+        exchanges: bool,
+    ) -> Option<Backlog> {
+        self.mover.backlog_of_rename(from, to, exchanges)
+    }
+
+    pub(crate) fn work_off(&self, backlog: &mut Backlog) -> Result<bool> {
+        self.mover.work_off(backlog)
+    }
+
+    pub(super) fn attached_below(&self, id: NodeId) -> Result<Vec<NodeId>> {
+        self.mover.attached_below(id)
+    }
+
+    pub(super) fn directory_record(&self, id: NodeId) -> Result<File> {
+        self.mover.directory_record(id)
+    }
+
+    pub(super) fn lock_directory_record(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
+        self.mover.lock_directory_record(id)
+    }
+
+    pub(super) fn record_if_implied(&self, id: NodeId) -> Result<()> {
+        self.mover.record_if_implied(id)
+    }
+
+    pub(super) fn record_subdirectories(&self, id: NodeId) -> Result<()> {
+        self.mover.record_subdirectories(id)
+    }
+
+    pub(super) fn relocate_records(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<()> {
+        self.mover.relocate_records(tenant_epoch, most)
+    }
+
+    pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) {
+        self.mover.advance_relocation(tenant_epoch, most, turn)
+    }
+
+    pub(super) fn advance_relocations(&self, most: usize, turn: Turn) {
+        self.mover.advance_relocations(most, turn)
+    }
+
+    pub(super) fn recover_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+        self.mover.recover_renames(tenant_epochs)
+    }
+
+    pub(super) fn resume_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+        self.mover.resume_renames(tenant_epochs)
     }
 }

@@ -1,8 +1,6 @@
 //! Imports Mooncake's storage directories, whether they hold a file per key or buckets, and exports the types that read them.
 
-mod copy;
 pub mod import;
-mod migrate;
 pub(crate) mod ranks;
 mod scan;
 

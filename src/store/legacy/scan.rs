@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::copy::owner_of_copy;
 use crate::error::{Kind, Result};
 use crate::format::legacy::Pack;
 use crate::key::{Digest, Key, RecordKind, Tenant};
@@ -16,6 +15,7 @@ use crate::store::index::tenant_entry::Usage;
 use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::mooncake::attached::Attached;
 use crate::store::mooncake::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
+use crate::store::moving::copy::owner_of_copy;
 use crate::store::record_file::{RecordLookup as InStore, RecordPath};
 use crate::store::recovery::bulk_load::{Batch, ScannedRecord};
 use crate::store::recovery::order_file::SavedRank;

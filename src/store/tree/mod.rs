@@ -3,6 +3,7 @@
 //!
 //! It may call `Lifetimes` and `Records`.
 
+pub(crate) mod entry_name;
 mod listing;
 mod longest_key;
 pub(super) mod nodes;

@@ -15,13 +15,13 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::RecordMover;
 use super::copy::copy_span;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, SetTime, XattrMode};
-use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::mooncake::attached::Attached;
@@ -47,12 +47,12 @@ struct Migration<'a> {
     name: &'a str,
 }
 
-impl Store {
+impl RecordMover {
     /// Copies a value from the attached legacy directory into a record of the store. Does nothing if the node is gone
     /// or its value is not in that directory.
-    pub fn migrate(&self, id: NodeId) -> Result<()> {
+    pub(crate) fn migrate(&self, id: NodeId) -> Result<()> {
         for _ in 0..TRIES {
-            let Some(attached) = self.records().attached().filter(|_| self.records().is_attached(id)) else {
+            let Some(attached) = self.records.attached().filter(|_| self.records.is_attached(id)) else {
                 return Ok(());
             };
             may_block("copying an attached value")?;
@@ -66,9 +66,9 @@ impl Store {
     /// Makes one attempt to migrate `id`. Returns `false` if the key changed meanwhile and the caller should
     /// retry.
     fn migrate_once(&self, attached: &Attached, id: NodeId) -> Result<bool> {
-        let Ok((tenant_epoch, place)) = self.records().locate(id) else { return Ok(true) };
+        let Ok((tenant_epoch, place)) = self.records.locate(id) else { return Ok(true) };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let _transaction = self.records().transaction(Some(id));
+        let _transaction = self.records.transaction(Some(id));
         let Some((source, found)) = attached.tree.find(&tenant_epoch.tenant, &place.key)? else {
             // The legacy file is gone, so there is nothing to copy. The next open of the key removes its node from the
             // index.
@@ -76,9 +76,8 @@ impl Store {
         };
         let name = format!("{}.{}", place.digest, self.disk.next_serial());
         step!("migrate.stage");
-        let staged = self
-            .capacity()
-            .with_room(tenant_epoch.number, || self.disk.staging().create_file(&name, 0o600))?;
+        let staged =
+            self.capacity.with_room(tenant_epoch.number, || self.disk.staging().create_file(&name, 0o600))?;
         let migration = Migration {
             id,
             tenant_epoch: &tenant_epoch,
@@ -99,7 +98,7 @@ impl Store {
 
     fn migrate_staged(&self, attached: &Attached, migration: Migration<'_>) -> Result<bool> {
         let Migration { id, tenant_epoch, place, source, found, staged, name } = migration;
-        let passing = self.new_checksum();
+        let passing = self.reader.new_checksum();
         let copy = || {
             // `with_room` may run this closure again, so discard any bytes that an earlier run has copied.
             os::truncate(staged, 0)?;
@@ -108,7 +107,7 @@ impl Store {
             }
             copy_span(source, found.value, staged, passing.as_deref())
         };
-        if !self.capacity().with_room(tenant_epoch.number, copy)? {
+        if !self.capacity.with_room(tenant_epoch.number, copy)? {
             return Err(Error::new(
                 Kind::Corrupt,
                 "the legacy record was truncated while it was being copied",
@@ -119,19 +118,19 @@ impl Store {
             checksum: passing.and_then(|p| p.sum(found.value.bytes)),
             ..tenant_epoch.record(RecordKind::File, place.key.clone())
         };
-        self.capacity().with_room(tenant_epoch.number, || self.disk.write_record(staged, &record))?;
+        self.capacity.with_room(tenant_epoch.number, || self.disk.write_record(staged, &record))?;
         copy_attributes(source, found, staged)?;
         let shard = self
-            .capacity()
-            .with_room(tenant_epoch.number, || self.records().ensure_shard(tenant_epoch, place.digest))?;
+            .capacity
+            .with_room(tenant_epoch.number, || self.records.ensure_shard(tenant_epoch, place.digest))?;
         step!("migrate.reserve");
         let needs = SpaceRequest { bytes: os::stat(staged)?.allocated_bytes(), key: false, is_content: true };
-        let _reservation = self.capacity().reserve(tenant_epoch, needs, Some(id))?;
+        let _reservation = self.capacity.reserve(tenant_epoch, needs, Some(id))?;
         if self.horizon.syncs(staged)? {
             os::sync_file(staged)?;
         }
-        let Some(locked) = self.records().lock_key(id)? else { return Ok(false) };
-        let unchanged = self.records().is_attached(id) && locked.place.digest == place.digest && {
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(false) };
+        let unchanged = self.records.is_attached(id) && locked.place.digest == place.digest && {
             let again = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
             again.is_some_and(|(_, again)| is_same(&again, found))
         };
@@ -143,7 +142,7 @@ impl Store {
         let os::Attr { blocks, ino, .. } = os::stat(staged)?;
         step!("migrate.rename");
         let source = SourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
-        self.records().put_in_place(source, tenant_epoch, place, &shard, false)?;
+        self.records.put_in_place(source, tenant_epoch, place, &shard, false)?;
         {
             let mut index = self.index.lock();
             index.leave_shadow(id)?;
@@ -155,7 +154,7 @@ impl Store {
             // The new record must be durable before the legacy copy is deleted.
             shard.sync()?;
         }
-        self.records().retire(tenant_epoch, &place.key);
+        self.records.retire(tenant_epoch, &place.key);
         Ok(true)
     }
 }

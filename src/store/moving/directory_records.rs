@@ -3,30 +3,28 @@
 
 use std::fs::File;
 
+use super::RecordMover;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::Result;
-use crate::store::Store;
 use crate::store::index::{Directory, NodeId};
 use crate::store::record_file::{RecordLookup, absent};
 use crate::store::records::lookup::LockedKey;
 
-impl Store {
+impl RecordMover {
     /// Opens the record of a directory, and creates it if the directory has none yet.
     pub(in crate::store) fn directory_record(&self, id: NodeId) -> Result<File> {
         self.lock_directory_record(id).map(|(_, file)| file)
     }
 
-    /// Like [`Store::directory_record`], but keeps the directory's key locked.
+    /// Like [`RecordMover::directory_record`], but keeps the directory's key locked.
     pub(in crate::store) fn lock_directory_record(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
-        let (tenant_epoch, place) = self.records().locate(id)?;
+        let (tenant_epoch, place) = self.records.locate(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let locked = loop {
-            let locked = self.records().lock_key(id)?.ok_or_else(|| absent(&place.key))?;
+            let locked = self.records.lock_key(id)?.ok_or_else(|| absent(&place.key))?;
             let place = &locked.place;
-            if let RecordLookup::Record(file, _, _) =
-                self.records().open_record(&tenant_epoch, place, false)?
-            {
+            if let RecordLookup::Record(file, _, _) = self.records.open_record(&tenant_epoch, place, false)? {
                 return Ok((locked, file));
             }
             if !tenant_epoch.relocation.blocks(&place.key, place.kind) {
@@ -37,14 +35,14 @@ impl Store {
         };
         let counted = self.index.lock().counted_bytes(id);
         let reserve = |bytes: u64| {
-            self.quotas().reserve_for_attributes(tenant_epoch.number, bytes.saturating_sub(counted))
+            self.quotas.reserve_for_attributes(tenant_epoch.number, bytes.saturating_sub(counted))
         };
-        let file = self.records().record_directory_at(id, &tenant_epoch, &locked.place, reserve)?;
+        let file = self.records.record_directory_at(id, &tenant_epoch, &locked.place, reserve)?;
         Ok((locked, file))
     }
 
-    pub(super) fn record_if_implied(&self, id: NodeId) -> Result<()> {
-        if self.records().is_implied(id) { self.directory_record(id).map(drop) } else { Ok(()) }
+    pub(in crate::store) fn record_if_implied(&self, id: NodeId) -> Result<()> {
+        if self.records.is_implied(id) { self.directory_record(id).map(drop) } else { Ok(()) }
     }
 
     /// Creates a record for each subdirectory of `id` that has none. Call it before changing the owner or mode of

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use super::EntryName;
+use super::RecordMover;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
-use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
+use crate::store::tree::entry_name::EntryName;
 
 /// The slow work that a mkdir or a rename needs done first.
 pub(crate) struct Backlog {
@@ -21,10 +21,10 @@ pub(crate) struct Backlog {
     relocating: Option<Arc<TenantEpoch>>,
 }
 
-impl Store {
+impl RecordMover {
     /// The work that must be done before a mkdir of `name` in `dir`; `None` if there is none.
     pub(crate) fn backlog_of_mkdir(&self, dir: NodeId, name: &[u8]) -> Option<Backlog> {
-        let tenant_epoch = self.records().tenant_epoch_of(dir).ok().filter(|tenant_epoch| {
+        let tenant_epoch = self.records.tenant_epoch_of(dir).ok().filter(|tenant_epoch| {
             self.is_blocked(tenant_epoch, EntryName { dir, name }, RecordKind::Directory)
         })?;
         Some(Backlog { attached: Vec::new(), relocating: Some(tenant_epoch) })
@@ -37,22 +37,22 @@ impl Store {
         to: EntryName<'_>,
         exchanges: bool,
     ) -> Option<Backlog> {
-        let tenant_epoch = self.records().tenant_epoch_of(from.dir).ok()?;
+        let tenant_epoch = self.records.tenant_epoch_of(from.dir).ok()?;
         let is_relocating = tenant_epoch.relocation.is_under_way();
-        if !is_relocating && self.records().attached().is_none()
-            || self.records().tenant_epoch_of(to.dir).ok()?.number != tenant_epoch.number
+        if !is_relocating && self.records.attached().is_none()
+            || self.records.tenant_epoch_of(to.dir).ok()?.number != tenant_epoch.number
         {
             return None;
         }
         let moved = [
-            self.records().child(from.dir, from.name),
-            self.records().child(to.dir, to.name).filter(|_| exchanges),
+            self.records.child(from.dir, from.name),
+            self.records.child(to.dir, to.name).filter(|_| exchanges),
         ];
-        let must_follow = is_relocating && moved.iter().flatten().any(|id| self.records().is_directory(*id))
+        let must_follow = is_relocating && moved.iter().flatten().any(|id| self.records.is_directory(*id))
             || [from, to].into_iter().any(|name| self.is_blocked(&tenant_epoch, name, RecordKind::File));
         let serves_attached = self.index.lock().attached.served.keys > 0;
         let may_be_attached = |id: &NodeId| {
-            serves_attached && (self.records().is_directory(*id) || self.records().is_attached(*id))
+            serves_attached && (self.records.is_directory(*id) || self.records.is_attached(*id))
         };
         let attached: Vec<_> = moved.into_iter().flatten().filter(may_be_attached).collect();
         (must_follow || !attached.is_empty())
@@ -70,7 +70,7 @@ impl Store {
     /// is done.
     pub(crate) fn work_off(&self, backlog: &mut Backlog) -> Result<bool> {
         if let Some(id) = backlog.attached.pop() {
-            match self.records().is_directory(id) {
+            match self.records.is_directory(id) {
                 true => backlog.attached.extend(self.attached_below(id)?),
                 false => self.migrate(id)?,
             }
@@ -79,5 +79,19 @@ impl Store {
         let Some(tenant_epoch) = &backlog.relocating else { return Ok(true) };
         self.relocate_records(tenant_epoch, limits::FOLLOWERS_AT_ONCE)?;
         Ok(!tenant_epoch.relocation.is_under_way())
+    }
+
+    /// Lists the values in a subtree that are served from the attached legacy directory. A rename must first copy
+    /// them into the store, because a legacy file's key cannot be changed.
+    pub(in crate::store) fn attached_below(&self, id: NodeId) -> Result<Vec<NodeId>> {
+        let mut nodes = {
+            let index = self.index.lock();
+            if index.attached.served.keys == 0 || index.linked(id).is_err() {
+                return Ok(Vec::new());
+            }
+            index.subtree(id, limits::RENAMED_ENTRIES)?
+        };
+        nodes.retain(|id| !self.records.is_directory(*id) && self.records.is_attached(*id));
+        Ok(nodes)
     }
 }

@@ -15,14 +15,14 @@ use crate::store::disk::owner::Owner;
 const MODE_BITS: u32 = 0o777;
 /// Returns the owner and mode for a copy of a legacy file. If the daemon runs as root, the copy keeps the file's owner;
 /// otherwise the daemon's user owns the copy.
-pub(super) fn owner_of_copy(disk: &Disk, attr: &Attr) -> Owner {
+pub(in crate::store) fn owner_of_copy(disk: &Disk, attr: &Attr) -> Owner {
     let (uid, gid) = if disk.daemon_uid() == 0 { (attr.uid, attr.gid) } else { disk.daemon() };
     Owner { mode: attr.mode & MODE_BITS, uid, gid }
 }
 
 /// Copies `span` of `from` to the start of `to`, and feeds the bytes to the checksum `passing` if given.
 /// Returns whether `from` held the whole span. The files may be on different filesystems.
-pub(super) fn copy_span(
+pub(in crate::store) fn copy_span(
     from: &File,
     span: Span,
     to: &File,

@@ -6,22 +6,22 @@
 
 use std::sync::Arc;
 
-use super::noted_rename::NotedRename;
+use super::RecordMover;
 use crate::at_once::may_block;
 use crate::error::Result;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::key::RecordKind;
 use crate::os;
-use crate::store::Store;
 use crate::store::disk::directory_rename::has_epoch_dir;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::epoch::relocation::Plan;
 use crate::store::index::NOWHERE;
+use crate::store::namespace::noted_rename::NotedRename;
 use crate::store::record_file::RecordPath;
 use crate::store::removal::ownership::EpochDir;
 use crate::store::threads::turn::Turn;
 
-impl Store {
+impl RecordMover {
     /// Moves up to `most` records of a tenant's pending directory rename, and ends the rename once all have
     /// moved.
     pub(in crate::store) fn relocate_records(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<()> {
@@ -35,7 +35,7 @@ impl Store {
             most = if turn.is_over() { 0 } else { most - followed };
             // Stop only after a pass that moved no record. A pass that did move some may have missed others, if another
             // thread began the rename's next step meanwhile.
-            if !self.records().end_move(tenant_epoch)? && followed == 0 {
+            if !self.records.end_move(tenant_epoch)? && followed == 0 {
                 return Ok(());
             }
         }
@@ -49,9 +49,9 @@ impl Store {
             let Some((digest, key, kind)) = tenant_epoch.relocation.next(behind) else { break };
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             let place = RecordPath::new(tenant_epoch, key, kind);
-            let followed = self.capacity().with_room(tenant_epoch.number, || {
-                let _key = self.records().key_locks().lock(tenant_epoch, &place);
-                self.records().relocate(tenant_epoch, &place)
+            let followed = self.capacity.with_room(tenant_epoch.number, || {
+                let _key = self.records.key_locks().lock(tenant_epoch, &place);
+                self.records.relocate(tenant_epoch, &place)
             });
             failed = failed.or(followed.err());
             (behind, count) = (Some(digest), count + 1);
@@ -61,9 +61,9 @@ impl Store {
 
     /// Moves up to `most` records of a pending directory rename, and wakes the keeper for the rest. Errors
     /// are only logged.
-    pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) {
+    pub(in crate::store) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) {
         match self.relocate_in_turn(tenant_epoch, most, turn) {
-            Ok(()) if tenant_epoch.relocation.is_under_way() => self.quotas().wake_keeper(),
+            Ok(()) if tenant_epoch.relocation.is_under_way() => self.quotas.wake_keeper(),
             Ok(()) => {}
             Err(e) => log::info!(
                 "cannot yet move the records of a renamed directory of tenant {}: {e}",
@@ -72,7 +72,7 @@ impl Store {
         }
     }
 
-    /// Runs [`Store::advance_relocation`] for every tenant that has a pending directory rename.
+    /// Runs [`RecordMover::advance_relocation`] for every tenant that has a pending directory rename.
     pub(in crate::store) fn advance_relocations(&self, most: usize, turn: Turn) {
         let tenant_epochs: Vec<_> = {
             let index = self.index.lock();
@@ -91,7 +91,7 @@ impl Store {
             }
             let noted = tenant_epoch.dir.with(|dir| {
                 let at = EpochDir::of(tenant_epoch, dir);
-                NotedRename::read(&at, tenant_epoch.epoch, &self.removing().walkers_at_start())
+                NotedRename::read(&at, tenant_epoch.epoch, &self.removing.walkers_at_start())
             })?;
             let rename = match noted {
                 None => continue,
@@ -132,7 +132,7 @@ impl Store {
             // new path.
             let key = tenant_epoch.relocation.add(&tenant_epoch.tenant, from, RecordKind::Directory);
             let own = RecordPath::new(tenant_epoch, key, RecordKind::Directory);
-            if let Err(e) = self.records().relocate(tenant_epoch, &own) {
+            if let Err(e) = self.records.relocate(tenant_epoch, &own) {
                 log::warn!(
                     "the renamed directory {to} of tenant {} has the attributes of the directory that it \
                      replaced: {e}",
@@ -160,12 +160,12 @@ impl Store {
             tops.extend((rename.target != Target::Replaced).then_some(rename.from));
             let nodes = tops.into_iter().flat_map(|key| {
                 [RecordKind::Directory, RecordKind::File, RecordKind::Symlink].map(|kind| {
-                    self.records().node_at(tenant_epoch, &RecordPath::new(tenant_epoch, key.clone(), kind))
+                    self.records.node_at(tenant_epoch, &RecordPath::new(tenant_epoch, key.clone(), kind))
                 })
             });
             for top in nodes.filter(|id| *id != NOWHERE) {
                 let subtree = self.index.lock().subtree(top, usize::MAX)?;
-                self.records().each_record(&subtree, |key, kind| {
+                self.records.each_record(&subtree, |key, kind| {
                     let moved = later.iter().rfold(key, |key, one| one.undo(&key, kind).unwrap_or(key));
                     let old = current.undo(&moved, kind).map(|key| RecordPath::new(tenant_epoch, key, kind));
                     let on_disk = match old {

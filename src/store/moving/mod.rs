@@ -1,0 +1,57 @@
+//! `RecordMover` gives a key its own record in the right place before it is changed. It moves records after a
+//! directory's rename, copies attached values into the store, and makes the records of implied directories. It owns
+//! no state.
+//!
+//! It may call `ValueReader`, `Removing`, `Capacity` and the rooms below them.
+
+pub(super) mod backlog;
+pub(super) mod copy;
+mod directory_records;
+mod migrate;
+mod relocation;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::index::check::Checked;
+use crate::store::quotas::Quotas;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::space::Capacity;
+
+/// Moves and makes the records that a change needs first.
+pub(crate) struct RecordMover {
+    reader: Arc<ValueReader>,
+    removing: Arc<Removing>,
+    capacity: Arc<Capacity>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+}
+
+impl RecordMover {
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        capacity: &Arc<Capacity>,
+        removing: &Arc<Removing>,
+        reader: &Arc<ValueReader>,
+    ) -> Self {
+        RecordMover {
+            reader: Arc::clone(reader),
+            removing: Arc::clone(removing),
+            capacity: Arc::clone(capacity),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+        }
+    }
+}
