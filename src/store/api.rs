@@ -11,6 +11,8 @@ use crate::key::{Key, Tenant};
 use crate::ledger::{Pending, StorageFile};
 use crate::os::{Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
+use crate::store::attributes::AttributeWriter;
+use crate::store::attributes::change::SetAttr;
 use crate::store::counters::Counters;
 use crate::store::counting::shared::HasCounters;
 use crate::store::disk::Disk;
@@ -52,6 +54,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) attributes: Arc<AttributeWriter>,
     pub(super) mover: Arc<RecordMover>,
     pub(super) reader: Arc<ValueReader>,
     pub(super) hits: Arc<HitCounter>,
@@ -81,7 +84,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -140,7 +143,10 @@ impl Store {
         let hits = Arc::new(HitCounter::new(&base, &quotas));
         let reader = Arc::new(ValueReader::new(&base, &records, &lifetimes, &tree, &hits));
         let mover = Arc::new(RecordMover::new(&base, &records, &quotas, &capacity, &removing, &reader));
+        let attributes =
+            Arc::new(AttributeWriter::new(&base, &records, &quotas, &meter, &lifetimes, &capacity, &mover));
         let store = Arc::new(Store {
+            attributes,
             mover,
             reader,
             hits,
@@ -217,6 +223,10 @@ impl Store {
 
     pub(crate) fn mover(&self) -> &Arc<RecordMover> {
         &self.mover
+    }
+
+    pub(crate) fn attributes(&self) -> &Arc<AttributeWriter> {
+        &self.attributes
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -606,14 +616,6 @@ impl Store {
         self.disk.note_acls();
     }
 
-    /// Writes an extended attribute to a file, without updating the store's usage. Fails with
-    /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the disk has room but the file cannot hold any more
-    /// attribute data.
-    pub fn write_attribute(&self, file: &File, attribute: (&str, &[u8]), mode: XattrMode) -> Result<()> {
-        let (name, value) = attribute;
-        self.disk.write_attribute(file, name, value, mode)
-    }
-
     /// Returns whether the last free-space check found so much room on the disk that metadata can be changed without
     /// evicting first.
     pub(crate) fn has_ample_room(&self) -> bool {
@@ -876,5 +878,52 @@ impl Store {
     /// or its value is not in that directory.
     pub fn migrate(&self, id: NodeId) -> Result<()> {
         self.mover.migrate(id)
+    }
+
+    /// Changes attributes of a linked node.
+    pub fn set_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
+        self.attributes.set_attr(id, set)
+    }
+
+    /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
+    /// and for tenant directories.
+    pub fn attribute_file(&self, id: NodeId) -> Result<Option<File>> {
+        self.attributes.attribute_file(id)
+    }
+
+    /// Pins a linked value without an end, or ends its pin and its retention, durably.
+    pub fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
+        self.attributes.set_pinned(id, pinned)
+    }
+
+    /// Durably sets the time to live of a linked value. With `None`, the tenant's time to live applies to it.
+    /// Returns whether the value had a time to live of its own before.
+    pub fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
+        self.attributes.set_ttl(id, seconds)
+    }
+
+    /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
+    /// that space afterwards.
+    pub fn set_attribute(
+        &self,
+        id: NodeId,
+        file: &File,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        self.attributes.set_attribute(id, file, attribute, mode)
+    }
+
+    /// Writes an extended attribute to a file, without updating the store's usage. Fails with
+    /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the disk has room but the file cannot hold any more
+    /// attribute data.
+    pub fn write_attribute(&self, file: &File, attribute: (&str, &[u8]), mode: XattrMode) -> Result<()> {
+        self.attributes.write_attribute(file, attribute, mode)
+    }
+
+    /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
+    /// the next start trusts it.
+    pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
+        self.attributes.sync_value(id, file, data_only)
     }
 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Result;
+use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, Tenant};
-use crate::os::{Attr, Handles, Timespec};
+use crate::os::{Attr, Handles, Timespec, XattrMode};
 use crate::store::disk::checksum::{StreamingChecksum, Summed};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
@@ -317,5 +318,72 @@ impl Store {
 
     pub(super) fn resume_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
         self.mover.resume_renames(tenant_epochs)
+    }
+
+    pub(crate) fn tenant_attribute(&self, id: NodeId, name: &str) -> Result<Option<Vec<u8>>> {
+        self.attributes.tenant_attribute(id, name)
+    }
+
+    pub(crate) fn set_tenant_attribute(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
+        self.attributes.set_tenant_attribute(id, name, value)
+    }
+
+    pub(crate) fn keeps_directories(&self, tenant_dir: NodeId) -> Result<bool> {
+        self.attributes.keeps_directories(tenant_dir)
+    }
+
+    pub(crate) fn set_keeps_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
+        self.attributes.set_keeps_directories(tenant_dir, keeps)
+    }
+
+    pub(crate) fn change_attributes<T>(
+        &self,
+        id: NodeId,
+        change: impl FnOnce(&File) -> Result<T>,
+    ) -> Result<T> {
+        self.attributes.change_attributes(id, change)
+    }
+
+    pub(crate) fn set_retention(&self, id: NodeId, seconds: u64) -> Result<()> {
+        self.attributes.set_retention(id, seconds)
+    }
+
+    pub(crate) fn prolong_retention(
+        &self,
+        id: NodeId,
+        seconds: u64,
+        permit: impl FnOnce(&File, Attr) -> Result<()>,
+    ) -> Result<bool> {
+        self.attributes.prolong_retention(id, seconds, permit)
+    }
+
+    pub(super) fn change_value<T>(
+        &self,
+        id: NodeId,
+        refusal: &'static str,
+        change: impl FnOnce(&File, Record) -> Result<T>,
+    ) -> Result<T> {
+        self.attributes.change_value(id, refusal, change)
+    }
+
+    pub(crate) fn wait_for_publication(&self, id: NodeId) {
+        self.attributes.wait_for_publication(id)
+    }
+
+    pub(crate) fn has_ttl(&self, id: NodeId) -> Result<bool> {
+        self.attributes.has_ttl(id)
+    }
+
+    pub(super) fn check_pin(&self, id: NodeId, file: &File) -> Result<()> {
+        self.attributes.check_pin(id, file)
+    }
+
+    pub(crate) fn set_key_attribute(
+        &self,
+        id: NodeId,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        self.attributes.set_key_attribute(id, attribute, mode)
     }
 }

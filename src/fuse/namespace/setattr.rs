@@ -37,7 +37,7 @@ use crate::fuse::reply::{Answer, TimedAttr};
 use crate::fuse::schedule::Plan;
 use crate::fuse::{Fs, Inode, NO_CACHE};
 use crate::os::{self, SetTime, Timespec};
-use crate::store::writing::attributes;
+use crate::store::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 /// How long a SETATTR waits for the kernel to forget an entry.

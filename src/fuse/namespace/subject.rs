@@ -13,7 +13,7 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::state::Write;
 use crate::os::{self, XattrMode};
-use crate::store::writing::attributes;
+use crate::store::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 /// The attribute of a record that keeps its access ACL.

@@ -42,9 +42,9 @@ use crate::fuse::{Fs, Inode};
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
+use crate::store::attributes::change::PIN;
 use crate::store::lifetimes::ttl;
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
-use crate::store::writing::attributes::PIN;
 use crate::store::{NodeId, ROOT, SetAttr};
 
 const TTL: &str = "user.fencefs.ttl";

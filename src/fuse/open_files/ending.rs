@@ -13,7 +13,7 @@ use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Action, Event};
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
-use crate::store::writing::attributes::have_same_attributes;
+use crate::store::attributes::change::have_same_attributes;
 
 impl Fs {
     /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.

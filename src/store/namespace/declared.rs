@@ -36,11 +36,11 @@ use crate::format::layout;
 use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Dir, SetTime};
+use crate::store::attributes::change::SetAttr;
 use crate::store::quotas::usage::fits_reserves;
 use crate::store::records::top_mode::top_attr;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::About;
-use crate::store::writing::attributes::SetAttr;
 use crate::store::{NodeId, Owner, Store};
 use crate::sync::Mutex;
 

@@ -13,11 +13,11 @@ use crate::format::layout;
 use crate::key::RecordKind;
 use crate::os::{self, Dir, SetTime, XattrMode};
 use crate::store::Store;
+use crate::store::attributes::change::SetAttr;
 use crate::store::disk::owner::Owner;
 use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::records::top_mode::top_attr;
 use crate::store::removal::kept_directories::{ACLS, KEEP_DIRECTORIES, acls_in};
-use crate::store::writing::attributes::SetAttr;
 
 const TENANT_ATTRIBUTES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIES];
 

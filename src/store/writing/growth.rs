@@ -3,13 +3,12 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, XattrMode};
 use crate::store::Store;
 use crate::store::index::NodeId;
-use crate::store::quotas::reservation::{Reservation, SpaceRequest};
 use crate::store::space::growth::Allocation;
 
 impl Store {
@@ -43,39 +42,6 @@ impl Store {
         };
         make_room()?;
         self.capacity().allocate_as_room_comes(allocate, make_room)
-    }
-
-    /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
-    /// that space afterwards.
-    pub fn set_attribute(
-        &self,
-        id: NodeId,
-        file: &File,
-        attribute: (&str, &[u8]),
-        mode: XattrMode,
-    ) -> Result<()> {
-        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
-        self.write_attribute(file, attribute, mode)?;
-        self.meter().recount(id, file)
-    }
-
-    /// Like [`Store::set_attribute`], but opens the record itself, and keeps a rename from copying it meanwhile.
-    pub(crate) fn set_key_attribute(
-        &self,
-        id: NodeId,
-        attribute: (&str, &[u8]),
-        mode: XattrMode,
-    ) -> Result<()> {
-        // The reservation may evict, so it cannot run under the key's lock. It must not evict for a key that is gone.
-        drop(self.records().lock_key_to_change(id)?.ok_or_else(Error::no_key)?);
-        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
-        self.change_attributes(id, |file| self.write_attribute(file, attribute, mode))
-    }
-
-    fn reserve_for_attribute(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
-        let bytes = (value.len() as u64).next_multiple_of(4096);
-        let needs = SpaceRequest { bytes, key: false, is_content: false };
-        self.capacity().reserve(&*self.records().tenant_epoch_of(id)?, needs, Some(id))
     }
 
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use

@@ -1,13 +1,12 @@
 //! Writing values: staging, publication, and edits in place.
 
-pub mod attributes;
 pub mod edit;
 mod growth;
 mod inherit;
 pub mod publish;
 mod staged;
-mod sync;
 mod unnamed;
 mod write_watch;
 
+pub use crate::store::attributes::change as attributes;
 pub use crate::store::disk::checksum;

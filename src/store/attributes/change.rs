@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 
+use super::AttributeWriter;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, Attr, SetTime, XattrMode};
-use crate::store::Store;
 use crate::store::disk::user_attributes::attributes_of;
 use crate::store::index::{DirAttr, NodeId};
 use crate::store::lifetimes::ttl::{own_ttl, write_own};
@@ -43,36 +43,36 @@ impl SetAttr {
     }
 }
 
-impl Store {
+impl AttributeWriter {
     /// Changes attributes of a linked node.
-    pub fn set_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
+    pub(crate) fn set_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let is_dir = self.index.lock().linked(id)?.dir.is_some();
         if is_dir {
             return self.set_dir_attr(id, set);
         }
-        self.migrate(id)?;
-        let (tenant_epoch, place) = self.records().locate(id)?;
+        self.mover.migrate(id)?;
+        let (tenant_epoch, place) = self.records.locate(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let locked = self.records().lock_key_to_change(id)?.ok_or_else(|| absent(&place.key))?;
+        let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| absent(&place.key))?;
         let place = &locked.place;
-        let opened = self.records().open_or_forget(&locked)?;
+        let opened = self.records.open_or_forget(&locked)?;
         let (file, _) = opened.ok_or_else(|| absent(&place.key))?;
         if set.mode.or(set.uid).or(set.gid).is_some() {
-            self.lifetimes().set_known_reader(id, None);
+            self.lifetimes.set_known_reader(id, None);
         }
         apply(&file, set)?;
-        if set.mtime == SetTime::Keep { Ok(()) } else { self.lifetimes().note_change(id, &file) }
+        if set.mtime == SetTime::Keep { Ok(()) } else { self.lifetimes.note_change(id, &file) }
     }
 
     /// Reads a short attribute that the mount keeps on the directory of a node's tenant.
     pub(crate) fn tenant_attribute(&self, id: NodeId, name: &str) -> Result<Option<Vec<u8>>> {
-        self.records().tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
+        self.records.tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
     }
 
     /// Durably sets or removes such an attribute.
     pub(crate) fn set_tenant_attribute(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
         crate::at_once::may_block("a sync")?;
-        self.records().tenant_epoch_of(id)?.top.with(|top| {
+        self.records.tenant_epoch_of(id)?.top.with(|top| {
             match value {
                 Some(value) => os::xattr_set(top, name, value, XattrMode::Set)?,
                 None => drop(os::xattr_remove(top, name)?),
@@ -88,7 +88,7 @@ impl Store {
 
     /// Sets, durably, whether removals keep a tenant's directories.
     pub(crate) fn set_keeps_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
-        if !self.records().is_tenant_dir(tenant_dir) {
+        if !self.records.is_tenant_dir(tenant_dir) {
             let why = format!("only a tenant's directory has {KEEP_DIRECTORIES}");
             return Err(Error::new(Kind::NotPermitted, why));
         }
@@ -99,10 +99,10 @@ impl Store {
         let mut attr = if id == crate::store::index::ROOT {
             set_top_attr(self.disk.tenants(), set)?
         } else if self.index.lock().is_tenant_dir(id.slot()) {
-            self.records().tenant_epoch_of(id)?.top.with(|top| set_top_attr(top, set))?
+            self.records.tenant_epoch_of(id)?.top.with(|top| set_top_attr(top, set))?
         } else {
             if set.mode.or(set.uid).or(set.gid).is_some() {
-                self.record_subdirectories(id)?;
+                self.mover.record_subdirectories(id)?;
             }
             self.change_attributes(id, |file| set_record_attr(file, set))?
         };
@@ -122,7 +122,7 @@ impl Store {
 
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
     /// and for tenant directories.
-    pub fn attribute_file(&self, id: NodeId) -> Result<Option<File>> {
+    pub(crate) fn attribute_file(&self, id: NodeId) -> Result<Option<File>> {
         if id == crate::store::index::ROOT || self.index.lock().is_tenant_dir(id.slot()) {
             return Ok(None);
         }
@@ -132,11 +132,11 @@ impl Store {
     fn lock_attribute_file(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
         let is_dir = self.index.lock().linked(id)?.dir.is_some();
         if is_dir {
-            return self.lock_directory_record(id);
+            return self.mover.lock_directory_record(id);
         }
         let gone = || Error::new(Kind::NotFound, "no such key any more");
-        let locked = self.records().lock_key(id)?.ok_or_else(gone)?;
-        let opened = self.records().open_linked(&locked)?;
+        let locked = self.records.lock_key(id)?.ok_or_else(gone)?;
+        let opened = self.records.open_linked(&locked)?;
         let file = opened.ok_or_else(|| absent(&locked.place.key))?.file;
         Ok((locked, file))
     }
@@ -149,25 +149,25 @@ impl Store {
         change: impl FnOnce(&File) -> Result<T>,
     ) -> Result<T> {
         let (locked, file) = self.lock_attribute_file(id)?;
-        self.records().delete_surplus(&locked.tenant_epoch, &locked.place)?;
+        self.records.delete_surplus(&locked.tenant_epoch, &locked.place)?;
         let done = change(&file).inspect_err(|_| self.index.lock().doubt_count(id))?;
-        self.meter().recount(id, &file)?;
+        self.meter.recount(id, &file)?;
         Ok(done)
     }
 
     /// Pins a linked value without an end, or ends its pin and its retention, durably.
-    pub fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
-        let tenant_epoch = self.records().tenant_epoch_of(id)?;
+    pub(crate) fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
+        let tenant_epoch = self.records.tenant_epoch_of(id)?;
         self.change_value(id, "only values can be pinned, not directories", |file, mut record| {
             if pinned && !record.pinned {
                 // A retained value adds nothing to the sum of pins and retentions, but it adds to the pins.
                 let is_retained = self.index.lock().retained_until(id).is_some();
                 let counted = if is_retained { Counted::Pins } else { Counted::PinsAndRetentions };
                 let bytes = os::stat(file)?.allocated_bytes();
-                self.quotas().room_to_pin(&tenant_epoch, file, bytes, counted)?;
+                self.quotas.room_to_pin(&tenant_epoch, file, bytes, counted)?;
             }
             if !pinned {
-                self.lifetimes().end_retention(id, file)?;
+                self.lifetimes.end_retention(id, file)?;
             }
             record.pinned = pinned;
             self.disk.update_record(file, &record)?;
@@ -177,7 +177,7 @@ impl Store {
                     index.set_pinned(id, pinned)?;
                 }
             }
-            self.lifetimes().note_change(id, file)
+            self.lifetimes.note_change(id, file)
         })
     }
 
@@ -188,29 +188,29 @@ impl Store {
     /// [`Kind::TenantQuota`] if the tenant has no room to retain it.
     pub(crate) fn set_retention(&self, id: NodeId, seconds: u64) -> Result<()> {
         if seconds > 0 {
-            self.lifetimes().note_retentions()?;
+            self.lifetimes.note_retentions()?;
         }
         self.change_value(id, "only values can be retained, not directories", |file, _| {
-            self.lifetimes().retain_record(id, file, seconds)
+            self.lifetimes.retain_record(id, file, seconds)
         })
     }
 
     /// Makes a running retention last at least `seconds` from now, if `permit` accepts the value's file. It opens that
-    /// file once, and reads nothing of it. Returns false if the key needs [`Store::set_retention`] instead.
+    /// file once, and reads nothing of it. Returns false if the key needs [`AttributeWriter::set_retention`] instead.
     pub(crate) fn prolong_retention(
         &self,
         id: NodeId,
         seconds: u64,
         permit: impl FnOnce(&File, Attr) -> Result<()>,
     ) -> Result<bool> {
-        if self.lifetimes().retention(id).is_none() || self.disk.health().is_failed() {
+        if self.lifetimes.retention(id).is_none() || self.disk.health().is_failed() {
             return Ok(false);
         }
         let Ok(home) = self.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home)) else {
             return Ok(false);
         };
         let _lease = home.fence.enter(home.epoch)?;
-        let Some(locked) = self.records().lock_key_to_change(id)? else { return Ok(false) };
+        let Some(locked) = self.records.lock_key_to_change(id)? else { return Ok(false) };
         let Ok(Some(file)) = home.dir.open_known(locked.place.on_disk(&home).path()) else {
             return Ok(false);
         };
@@ -219,7 +219,7 @@ impl Store {
             return Ok(false);
         }
         permit(&file, attr)?;
-        self.lifetimes().move_deadline(id, &file, seconds)
+        self.lifetimes.move_deadline(id, &file, seconds)
     }
 
     /// Runs `change` on the record of a linked value, under a lease and the key's lock. A directory is
@@ -230,19 +230,19 @@ impl Store {
         refusal: &'static str,
         change: impl FnOnce(&File, Record) -> Result<T>,
     ) -> Result<T> {
-        self.migrate(id)?;
-        let (tenant_epoch, place) = self.records().locate(id)?;
+        self.mover.migrate(id)?;
+        let (tenant_epoch, place) = self.records.locate(id)?;
         if place.kind == RecordKind::Directory {
             return Err(Error::new(Kind::IsDirectory, refusal));
         }
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let locked = self.records().lock_key_to_change(id)?.ok_or_else(|| absent(&place.key))?;
+        let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| absent(&place.key))?;
         let place = &locked.place;
-        match self.records().open_record(&tenant_epoch, place, false)? {
+        match self.records.open_record(&tenant_epoch, place, false)? {
             RecordLookup::Record(file, _, record) => {
                 let done = change(&file, record).inspect_err(|_| self.index.lock().doubt_count(id))?;
                 // The changed metadata may take a block of its own.
-                self.meter().recount(id, &file)?;
+                self.meter.recount(id, &file)?;
                 Ok(done)
             }
             _ => Err(absent(&place.key)),
@@ -251,7 +251,7 @@ impl Store {
 
     /// If a publication is replacing this node right now, waits until it has finished.
     pub(crate) fn wait_for_publication(&self, id: NodeId) {
-        drop(self.records().lock_key(id));
+        drop(self.records.lock_key(id));
     }
 
     /// Returns whether a time to live applies to a linked value: its tenant's or its own. A pin does not change the answer.
@@ -259,7 +259,7 @@ impl Store {
         if self.index.lock().tenant_of(id)?.ttl_seconds.is_some() {
             return Ok(true);
         }
-        if !self.lifetimes().ttls().is_used() {
+        if !self.lifetimes.ttls().is_used() {
             return Ok(false);
         }
         self.attribute_file(id)?.map_or(Ok(false), |file| Ok(own_ttl(&file)?.is_some()))
@@ -267,18 +267,18 @@ impl Store {
 
     /// Durably sets the time to live of a linked value. With `None`, the tenant's time to live applies to it.
     /// Returns whether the value had a time to live of its own before.
-    pub fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
+    pub(crate) fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
         self.change_value(id, "only values can have a time to live, not directories", |file, _| {
             let (old, before) = (own_ttl(file)?, os::stat(file)?.allocated_bytes());
-            self.lifetimes().set_ttl_of(file, seconds)?;
+            self.lifetimes.set_ttl_of(file, seconds)?;
             // Space is reserved after the write, because only the write shows whether the attribute fits in the
             // inode or takes a block. If the space is refused, the old time to live is restored.
             let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);
             let reserved =
-                self.quotas().reserve_for_attributes(self.records().tenant_epoch_of(id)?.number, grown);
+                self.quotas.reserve_for_attributes(self.records.tenant_epoch_of(id)?.number, grown);
             let _reservation = reserved.or_else(|refusal| write_own(file, old).and(Err(refusal)))?;
-            self.meter().recount(id, file)?;
-            self.lifetimes().note_change(id, file)?;
+            self.meter.recount(id, file)?;
+            self.lifetimes.note_change(id, file)?;
             Ok(old.is_some())
         })
     }
@@ -286,13 +286,13 @@ impl Store {
     /// Checks that a pinned value has not grown in place beyond the limit on pinned bytes. If it has, unpins the
     /// value, which is kept, and fails with [`Kind::TenantQuota`]. A retention that no longer fits ends without an error.
     pub(in crate::store) fn check_pin(&self, id: NodeId, file: &File) -> Result<()> {
-        self.quotas().check_pin_kept(id)?;
+        self.quotas.check_pin_kept(id)?;
         // Filesystems allocate blocks ahead of a writer, so count no more than the file's length rounded up to a
         // block.
         let attr = os::stat(file)?;
         let bytes = attr.allocated_bytes().min(attr.size_bytes.next_multiple_of(4096));
-        self.lifetimes().check_retained_growth(id, file, bytes)?;
-        let Err(e) = self.quotas().room_to_stay_pinned(id, attr.uid, bytes) else { return Ok(()) };
+        self.lifetimes.check_retained_growth(id, file, bytes)?;
+        let Err(e) = self.quotas.room_to_stay_pinned(id, attr.uid, bytes) else { return Ok(()) };
         log::warn!("a pinned value grew in place and was unpinned: {e}");
         self.writes.lose_pin(id);
         self.set_pinned(id, false)?;

@@ -2,21 +2,22 @@
 
 use std::fs::File;
 
+use super::AttributeWriter;
 use crate::error::{Kind, Result};
 use crate::format::record::Record;
 use crate::os;
+use crate::store::NodeId;
 use crate::store::disk::horizon::is_marked_synced;
-use crate::store::{NodeId, Store};
 
-impl Store {
+impl AttributeWriter {
     /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
     /// the next start trusts it.
-    pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
+    pub(crate) fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
         if self.disk.is_durable() || self.horizon.covers(file) {
             let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
             return self.horizon.sync_record(id.0, file, sync);
         }
-        if !self.root.notes_syncs || self.records().is_attached(id) {
+        if !self.root.notes_syncs || self.records.is_attached(id) {
             return self
                 .horizon
                 .sync_record(id.0, file, |file| os::sync_file(file))

@@ -1,0 +1,57 @@
+//! Sets extended attributes, and reserves the blocks that they take.
+
+use std::fs::File;
+
+use super::AttributeWriter;
+use crate::error::{Error, Result};
+use crate::os::XattrMode;
+use crate::store::index::NodeId;
+use crate::store::quotas::reservation::{Reservation, SpaceRequest};
+
+impl AttributeWriter {
+    /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
+    /// that space afterwards.
+    pub(crate) fn set_attribute(
+        &self,
+        id: NodeId,
+        file: &File,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
+        self.write_attribute(file, attribute, mode)?;
+        self.meter.recount(id, file)
+    }
+
+    /// Like [`AttributeWriter::set_attribute`], but opens the record itself, and keeps a rename from copying it meanwhile.
+    pub(crate) fn set_key_attribute(
+        &self,
+        id: NodeId,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        // The reservation may evict, so it cannot run under the key's lock. It must not evict for a key that is gone.
+        drop(self.records.lock_key_to_change(id)?.ok_or_else(Error::no_key)?);
+        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
+        self.change_attributes(id, |file| self.write_attribute(file, attribute, mode))
+    }
+
+    fn reserve_for_attribute(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
+        let bytes = (value.len() as u64).next_multiple_of(4096);
+        let needs = SpaceRequest { bytes, key: false, is_content: false };
+        self.capacity.reserve(&*self.records.tenant_epoch_of(id)?, needs, Some(id))
+    }
+
+    /// Writes an extended attribute to a file, without updating the store's usage. Fails with
+    /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the disk has room but the file cannot hold any more
+    /// attribute data.
+    pub(crate) fn write_attribute(
+        &self,
+        file: &File,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        let (name, value) = attribute;
+        self.disk.write_attribute(file, name, value, mode)
+    }
+}

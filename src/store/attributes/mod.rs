@@ -1,0 +1,64 @@
+//! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin,
+//! retention and time to live. It owns no state.
+//!
+//! It may call `RecordMover`, `Capacity` and the rooms below them.
+
+pub mod change;
+mod extended;
+mod sync;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::space::Capacity;
+
+/// Changes the attributes of keys and directories.
+pub(crate) struct AttributeWriter {
+    mover: Arc<RecordMover>,
+    capacity: Arc<Capacity>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    root: Arc<StoreRoot>,
+}
+
+impl AttributeWriter {
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        lifetimes: &Arc<Lifetimes>,
+        capacity: &Arc<Capacity>,
+        mover: &Arc<RecordMover>,
+    ) -> Self {
+        AttributeWriter {
+            mover: Arc::clone(mover),
+            capacity: Arc::clone(capacity),
+            lifetimes: Arc::clone(lifetimes),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            root: Arc::clone(&base.root),
+        }
+    }
+}
