@@ -9,7 +9,7 @@ use crate::config::{DiskAmount, StoreSettings};
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::ledger::{Pending, StorageFile};
-use crate::os::{Timespec, XattrMode};
+use crate::os::{Attr, Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
 use crate::store::attributes::AttributeWriter;
 use crate::store::attributes::change::SetAttr;
@@ -17,6 +17,7 @@ use crate::store::counters::Counters;
 use crate::store::counting::shared::HasCounters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
+use crate::store::editing::ValueEditor;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
 use crate::store::eviction::Evicting;
@@ -54,6 +55,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) editor: Arc<ValueEditor>,
     pub(super) attributes: Arc<AttributeWriter>,
     pub(super) mover: Arc<RecordMover>,
     pub(super) reader: Arc<ValueReader>,
@@ -84,7 +86,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -145,7 +147,19 @@ impl Store {
         let mover = Arc::new(RecordMover::new(&base, &records, &quotas, &capacity, &removing, &reader));
         let attributes =
             Arc::new(AttributeWriter::new(&base, &records, &quotas, &meter, &lifetimes, &capacity, &mover));
+        let editor = Arc::new(ValueEditor::new(
+            &base,
+            &records,
+            &meter,
+            &lifetimes,
+            &capacity,
+            &hits,
+            &reader,
+            &mover,
+            &attributes,
+        ));
         let store = Arc::new(Store {
+            editor,
             attributes,
             mover,
             reader,
@@ -227,6 +241,10 @@ impl Store {
 
     pub(crate) fn attributes(&self) -> &Arc<AttributeWriter> {
         &self.attributes
+    }
+
+    pub(crate) fn editor(&self) -> &Arc<ValueEditor> {
+        &self.editor
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -925,5 +943,40 @@ impl Store {
     /// the next start trusts it.
     pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
         self.attributes.sync_value(id, file, data_only)
+    }
+
+    /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`Store::end_edit`].
+    pub fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
+        self.editor.begin_edit(id)
+    }
+
+    /// Ends one edit in place. When the last editor finishes, the record's length and checksum are stored and usage
+    /// is updated, unless the key is gone.
+    pub fn end_edit(&self, id: NodeId, file: &File) -> Result<()> {
+        self.editor.end_edit(id, file)
+    }
+
+    /// Truncates or extends a linked value that the caller has not opened, as truncate(2) does. Begins and ends an
+    /// edit in place for this.
+    pub fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
+        self.editor.truncate(id, size_bytes)
+    }
+
+    /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
+    /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
+    pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
+        self.editor.closes_edit(id, file)
+    }
+
+    /// Flags an unlinked value as being edited before its length changes, so that [`is_sound`] does not take
+    /// the change for damage.
+    pub fn flag_nameless(&self, file: &File) -> Result<()> {
+        self.editor.flag_nameless(file)
+    }
+
+    /// Begins an edit of an unlinked value, under the write watch like any other. End it with
+    /// [`Store::end_edit`].
+    pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
+        self.editor.begin_nameless_edit(id, file)
     }
 }

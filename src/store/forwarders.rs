@@ -386,4 +386,21 @@ impl Store {
     ) -> Result<()> {
         self.attributes.set_key_attribute(id, attribute, mode)
     }
+
+    pub(crate) fn begin_edit_by(
+        &self,
+        id: NodeId,
+        opener: Option<Opener>,
+        reads: bool,
+    ) -> Result<Option<(Arc<File>, Attr)>> {
+        self.editor.begin_edit_by(id, opener, reads)
+    }
+
+    pub(super) fn edit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<(Arc<File>, Attr)>> {
+        self.editor.edit(id, opener)
+    }
+
+    pub(super) fn end_edit_with(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
+        self.editor.end_edit_with(id, file, passed)
+    }
 }

@@ -12,4 +12,3 @@ mod rename;
 pub(super) mod stand_in;
 pub mod tenant_limits;
 pub mod tenants;
-pub(super) mod unlinked;

@@ -60,13 +60,4 @@ impl Store {
             _ => Ok(()),
         }
     }
-
-    /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
-    /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
-    pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
-        self.writes.note_closed(id);
-        self.capacity().keeps_edit(id)?;
-        self.capacity().overgrown(id, os::stat(file)?.allocated_bytes())?;
-        self.check_pin(id, file)
-    }
 }

@@ -1,6 +1,5 @@
 //! Writing values: staging, publication, and edits in place.
 
-pub mod edit;
 mod growth;
 mod inherit;
 pub mod publish;
@@ -10,3 +9,4 @@ mod write_watch;
 
 pub use crate::store::attributes::change as attributes;
 pub use crate::store::disk::checksum;
+pub use crate::store::editing::edit;

@@ -4,11 +4,12 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::ValueEditor;
 use crate::error::Result;
 use crate::format::record::Record;
 use crate::os;
+use crate::store::NodeId;
 use crate::store::disk::record_attribute::record_of;
-use crate::store::{NodeId, Store};
 
 /// Returns whether an open file has valid record metadata and, unless it is being edited, still has the length that
 /// the metadata states. A file that fails this check must not be served.
@@ -18,10 +19,10 @@ pub fn is_sound(file: &File) -> bool {
     })
 }
 
-impl Store {
+impl ValueEditor {
     /// Flags an unlinked value as being edited before its length changes, so that [`is_sound`] does not take
     /// the change for damage.
-    pub fn flag_nameless(&self, file: &File) -> Result<()> {
+    pub(crate) fn flag_nameless(&self, file: &File) -> Result<()> {
         match record_of(file).filter(|record| !record.editing) {
             Some(record) => {
                 self.disk.update_record(file, &Record { editing: true, checksum: None, ..record })
@@ -31,14 +32,14 @@ impl Store {
     }
 
     /// Begins an edit of an unlinked value, under the write watch like any other. End it with
-    /// [`Store::end_edit`].
-    pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
+    /// [`ValueEditor::end_edit`].
+    pub(crate) fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
         // Lock the key, because the value may not really be unlinked: an expired value is hidden but still linked.
         // Without the lock, another editor's close of such a value could clear the editing flag that is set here.
-        let _key = self.records().lock_key(id)?;
+        let _key = self.records.lock_key(id)?;
         self.flag_nameless(file)?;
         self.index.lock().add_writers(id, 1)?;
-        self.meter().watch_edited(id, file);
+        self.meter.watch_edited(id, file);
         Ok(())
     }
 }

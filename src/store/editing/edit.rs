@@ -10,23 +10,23 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::os::{self, Attr};
-use crate::store::Store;
 use crate::store::disk::checksum::Summed;
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::record_file::{RecordLookup, absent};
 
-impl Store {
-    /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`Store::end_edit`].
-    pub fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
+impl ValueEditor {
+    /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`ValueEditor::end_edit`].
+    pub(crate) fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
         self.begin_edit_by(id, None, true)
     }
 
-    /// [`Store::begin_edit`] for a client. With `reads`, the open counts as a hit if the value is unchanged
+    /// [`ValueEditor::begin_edit`] for a client. With `reads`, the open counts as a hit if the value is unchanged
     /// at its close.
     pub(crate) fn begin_edit_by(
         &self,
@@ -36,7 +36,7 @@ impl Store {
     ) -> Result<Option<(Arc<File>, Attr)>> {
         let begun = self.edit(id, opener)?;
         if let Some((_, attr)) = begun.as_ref().filter(|_| reads) {
-            self.note_read_write(id, attr.mtime);
+            self.hits.note_read_write(id, attr.mtime);
         }
         Ok(begun)
     }
@@ -49,17 +49,17 @@ impl Store {
         opener: Option<Opener>,
     ) -> Result<Option<(Arc<File>, Attr)>> {
         self.disk.health().require_working()?;
-        self.verify_first(id)?;
-        self.migrate(id)?;
-        let Ok((tenant_epoch, _)) = self.records().locate(id) else { return Ok(None) };
+        self.reader.verify_first(id)?;
+        self.mover.migrate(id)?;
+        let Ok((tenant_epoch, _)) = self.records.locate(id) else { return Ok(None) };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
-        match self.records().open_record(&tenant_epoch, place, true)? {
-            RecordLookup::Record(file, attr, _) if self.lifetimes().is_expired(id, &file, &attr)? => Ok(None),
+        match self.records.open_record(&tenant_epoch, place, true)? {
+            RecordLookup::Record(file, attr, _) if self.lifetimes.is_expired(id, &file, &attr)? => Ok(None),
             RecordLookup::Record(file, attr, _) if self.horizon.is_lost(id.0, &file, &attr)? => {
                 drop(locked);
-                self.records().drop_if_lost(id).map(|()| None)
+                self.records.drop_if_lost(id).map(|()| None)
             }
             RecordLookup::Record(file, attr, mut record) => {
                 self.horizon.note_edit();
@@ -74,7 +74,7 @@ impl Store {
                         (record.key, record.origin) = (on_disk.key.clone(), None);
                     }
                     self.disk.update_record(&file, &record)?;
-                    self.meter().count_freed_blocks(id, &file, &attr);
+                    self.meter.count_freed_blocks(id, &file, &attr);
                 }
                 {
                     let mut index = self.index.lock();
@@ -82,16 +82,16 @@ impl Store {
                     index.opened(id, opener, None);
                 }
                 let file = Arc::new(file);
-                self.meter().watch_edited(id, &file);
+                self.meter.watch_edited(id, &file);
                 Ok(Some((file, attr)))
             }
             RecordLookup::Invalid(why) => {
-                self.records().quarantine_key(&tenant_epoch, place, why)?;
-                self.records().forget_linked(id);
+                self.records.quarantine_key(&tenant_epoch, place, why)?;
+                self.records.forget_linked(id);
                 Ok(None)
             }
             RecordLookup::Absent | RecordLookup::OtherKey => {
-                self.records().forget_linked(id);
+                self.records.forget_linked(id);
                 Ok(None)
             }
         }
@@ -99,18 +99,18 @@ impl Store {
 
     /// Ends one edit in place. When the last editor finishes, the record's length and checksum are stored and usage
     /// is updated, unless the key is gone.
-    pub fn end_edit(&self, id: NodeId, file: &File) -> Result<()> {
+    pub(crate) fn end_edit(&self, id: NodeId, file: &File) -> Result<()> {
         self.end_edit_with(id, file, None)
     }
 
-    /// [`Store::end_edit`] with the checksum of the written bytes, if the daemon computed one.
+    /// [`ValueEditor::end_edit`] with the checksum of the written bytes, if the daemon computed one.
     pub(in crate::store) fn end_edit_with(
         &self,
         id: NodeId,
         file: &File,
         passed: Option<Summed>,
     ) -> Result<()> {
-        self.end_read_write(id, file);
+        self.hits.end_read_write(id, file);
         let ended = self.remove_editor(id, file, passed);
         // Release the value's grant (its promised space) only after `remove_editor`. Until that call has run, the
         // tenant's usage does not include everything that was written.
@@ -142,11 +142,11 @@ impl Store {
             self.index.lock().set_unlinked_bytes(id, bytes);
             return Ok(());
         }
-        if self.capacity().evict_overgrown(id, os::stat(file)?.allocated_bytes()) {
+        if self.capacity.evict_overgrown(id, os::stat(file)?.allocated_bytes()) {
             return Ok(());
         }
-        if (self.records().is_pinned(id) || self.lifetimes().retention(id).is_some())
-            && let Err(e) = self.check_pin(id, file)
+        if (self.records.is_pinned(id) || self.lifetimes.retention(id).is_some())
+            && let Err(e) = self.attributes.check_pin(id, file)
         {
             log::debug!("a value lost its pin after its last close: {e}");
         }
@@ -161,9 +161,10 @@ impl Store {
     /// Writes a record's current length and checksum into its metadata, and clears its editing flag.
     fn finalize_record(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
         // Compute the checksum before locking the key, or lookups of the key would wait for the read.
-        let sum =
-            passed.filter(|s| s.edits == self.writes.edits_of(id)).or_else(|| self.sum_unlocked(id, file));
-        let Some(locked) = self.records().lock_key(id)? else { return Ok(()) };
+        let sum = passed
+            .filter(|s| s.edits == self.writes.edits_of(id))
+            .or_else(|| self.reader.sum_unlocked(id, file));
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
         let place = &locked.place;
         // Another editor has opened the value meanwhile, and will finalize the record.
         if self.index.lock().get(id)?.writers > 0 {
@@ -179,16 +180,16 @@ impl Store {
             record.editing = false;
             record.payload_bytes = attr.size_bytes;
             record.checksum = match sum {
-                Some(sum) if self.still_holds(id, sum, attr.size_bytes) => Some(sum.value),
+                Some(sum) if self.reader.still_holds(id, sum, attr.size_bytes) => Some(sum.value),
                 // The value was edited while its checksum was computed.
-                Some(_) => self.sum_unlocked(id, file).map(|s| s.value),
+                Some(_) => self.reader.sum_unlocked(id, file).map(|s| s.value),
                 None => None,
             };
             if self.disk.is_durable() {
                 self.horizon.sync_record(id.0, file, |file| os::sync_file(file))?;
             }
             let written = self.disk.write_final_record(file, &record);
-            match written.and_then(|()| self.capacity().reserve_beyond_grant(id, file, &attr)) {
+            match written.and_then(|()| self.capacity.reserve_beyond_grant(id, file, &attr)) {
                 // The disk or the tenant is full, but the edit has already taken effect. Store the metadata without
                 // the checksum, which may need a new block and is optional.
                 Err(e) if e.is_full_disk() || e.kind() == Kind::TenantQuota => {
@@ -198,18 +199,27 @@ impl Store {
             }
             attr = os::stat(file)?;
         }
-        self.meter().recount_as(id, &attr)?;
-        self.records().note_valid(id, &attr);
-        self.lifetimes().note_change(id, file)
+        self.meter.recount_as(id, &attr)?;
+        self.records.note_valid(id, &attr);
+        self.lifetimes.note_change(id, file)
     }
 
     /// Truncates or extends a linked value that the caller has not opened, as truncate(2) does. Begins and ends an
     /// edit in place for this.
-    pub fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
+    pub(crate) fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
         let (file, _) =
             self.edit(id, None)?.ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
-        let done = self.capacity().resize(id, &file, size_bytes, || os::truncate(&file, size_bytes));
+        let done = self.capacity.resize(id, &file, size_bytes, || os::truncate(&file, size_bytes));
         self.end_edit(id, &file)?;
         done
+    }
+
+    /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
+    /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
+    pub(crate) fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
+        self.writes.note_closed(id);
+        self.capacity.keeps_edit(id)?;
+        self.capacity.overgrown(id, os::stat(file)?.allocated_bytes())?;
+        self.attributes.check_pin(id, file)
     }
 }

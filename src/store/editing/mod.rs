@@ -1,0 +1,71 @@
+//! `ValueEditor` begins and ends edits of a value in place. It owns no state.
+//!
+//! It may call `AttributeWriter`, `RecordMover`, `ValueReader` and the rooms below them.
+
+pub mod edit;
+pub(super) mod unlinked;
+
+use std::sync::Arc;
+
+use crate::store::attributes::AttributeWriter;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::hits::HitCounter;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
+use crate::store::open_writes::Writes;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::root::run_state::RunState;
+use crate::store::space::Capacity;
+
+/// Edits values in place.
+pub(crate) struct ValueEditor {
+    attributes: Arc<AttributeWriter>,
+    mover: Arc<RecordMover>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    capacity: Arc<Capacity>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    run_state: Arc<RunState>,
+}
+
+impl ValueEditor {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        meter: &Arc<SpaceMeter>,
+        lifetimes: &Arc<Lifetimes>,
+        capacity: &Arc<Capacity>,
+        hits: &Arc<HitCounter>,
+        reader: &Arc<ValueReader>,
+        mover: &Arc<RecordMover>,
+        attributes: &Arc<AttributeWriter>,
+    ) -> Self {
+        ValueEditor {
+            attributes: Arc::clone(attributes),
+            mover: Arc::clone(mover),
+            reader: Arc::clone(reader),
+            hits: Arc::clone(hits),
+            capacity: Arc::clone(capacity),
+            lifetimes: Arc::clone(lifetimes),
+            meter: Arc::clone(meter),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            run_state: Arc::clone(&base.run_state),
+        }
+    }
+}
