@@ -48,13 +48,14 @@ use crate::store::report::sizing::Sizing;
 use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
-use crate::store::survivors::SurvivorsState;
+use crate::store::survivors::Survivors;
 use crate::store::tree::KeyTree;
 use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) survivors: Arc<Survivors>,
     pub(super) editor: Arc<ValueEditor>,
     pub(super) attributes: Arc<AttributeWriter>,
     pub(super) mover: Arc<RecordMover>,
@@ -79,14 +80,13 @@ pub struct Store {
     pub(super) settings: Arc<StoreSettings>,
     /// Counters since the store was opened.
     pub counters: Counters,
-    pub(super) survivors_state: SurvivorsState,
     pub(super) declared: Declared,
     pub(super) misfits: crate::sync::Mutex<Misfits>,
     /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -132,7 +132,6 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let (base, opening) = open_base(root, settings, pending)?;
-        let device = base.disk.data().attr()?.dev;
         // Each room borrows only earlier ones.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
@@ -158,7 +157,10 @@ impl Store {
             &mover,
             &attributes,
         ));
+        let survivors =
+            Arc::new(Survivors::new(&base, &records, &meter, &evicting, &capacity, &attributes, &editor)?);
         let store = Arc::new(Store {
+            survivors,
             editor,
             attributes,
             mover,
@@ -182,7 +184,6 @@ impl Store {
             run_state: base.run_state,
             settings: base.settings,
             counters: Counters::default(),
-            survivors_state: SurvivorsState::new(device),
             declared: Default::default(),
             misfits: Default::default(),
             root: base.root,
@@ -245,6 +246,10 @@ impl Store {
 
     pub(crate) fn editor(&self) -> &Arc<ValueEditor> {
         &self.editor
+    }
+
+    pub(crate) fn survivors(&self) -> &Arc<Survivors> {
+        &self.survivors
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {

@@ -27,10 +27,6 @@ use crate::store::tree::entry_name::EntryName;
 use crate::store::{MissingDrive, StandInCause, Store};
 
 impl Store {
-    pub(crate) fn survivors(&self) -> crate::store::survivors::Survivors<'_> {
-        crate::store::survivors::Survivors::new(self)
-    }
-
     #[cfg(all(test, feature = "failpoints"))]
     pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
         self.quotas.set_min_free_bytes(bytes)

@@ -56,37 +56,33 @@ pub(super) enum Access {
     ReadWrite,
 }
 
-impl Survivors<'_> {
+impl Survivors {
     pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<Survivor>)> {
-        self.state.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
+        self.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.state.by_node.lock().is_empty()
+        self.by_node.lock().is_empty()
     }
 
     pub(super) fn mount(&self) -> Option<Arc<dyn Descriptors>> {
-        self.state.mount.lock().clone()
+        self.mount.lock().clone()
     }
 
     /// Whether a node is a survivor whose content nobody can ever read.
     pub(in crate::store) fn is_unreadable(&self, id: NodeId) -> bool {
-        self.state
-            .by_node
-            .lock()
-            .get(&id)
-            .is_some_and(|survivor| survivor.is_unreadable.load(Ordering::SeqCst))
+        self.by_node.lock().get(&id).is_some_and(|survivor| survivor.is_unreadable.load(Ordering::SeqCst))
     }
 
     /// Tells the store how to learn which files the mount has open.
     pub(crate) fn set_descriptors(&self, mount: Arc<dyn Descriptors>) {
-        *self.state.mount.lock() = Some(mount);
+        *self.mount.lock() = Some(mount);
     }
 
     /// The files of one tenant's survivors, or of all.
     pub(crate) fn files_of(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
         let is_of = |id, tenant: &Tenant| {
-            self.store.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
+            self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
         };
         let wanted = self.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
@@ -100,9 +96,9 @@ impl Survivors<'_> {
     /// Resumes the edit of the linked node `id`. Returns `false` if its record can no longer be edited.
     pub(super) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
-        self.store.index.lock().add_writers(id, 1)?;
-        let edited = self.store.edit(id, None);
-        self.store.index.lock().add_writers(id, -1)?;
+        self.index.lock().add_writers(id, 1)?;
+        let edited = self.editor.edit(id, None);
+        self.index.lock().add_writers(id, -1)?;
         let Some((file, _)) = edited? else { return Ok(false) };
         self.add_survivor(id, file, holders.clone(), Access::ReadWrite).map(|()| true)
     }
@@ -121,22 +117,22 @@ impl Survivors<'_> {
         }
         let file = Arc::new(if is_written { os::reopen_to_write(&file)? } else { file });
         let id = {
-            let mut index = self.store.index.lock();
+            let mut index = self.index.lock();
             let id = index.add_pending(ROOT, b"", tenant.unwrap_or(u32::MAX), RecordKind::File, None);
             index.add_writers(id, is_written.into())?;
             id
         };
         if is_written {
-            self.store.meter().watch_edited(id, &file);
+            self.meter.watch_edited(id, &file);
         }
         self.add_survivor(id, file, holders, access)?;
-        self.store.index.lock().abandon(id);
+        self.index.lock().abandon(id);
         Ok(())
     }
 
     fn add_survivor(&self, id: NodeId, file: Arc<File>, holders: Holders, access: Access) -> Result<()> {
         {
-            let mut index = self.store.index.lock();
+            let mut index = self.index.lock();
             index.retain(id)?;
             index.count_open(id);
         }
@@ -149,7 +145,7 @@ impl Survivors<'_> {
             has_failed_revoke: false.into(),
             is_frozen: false.into(),
         };
-        self.state.by_node.lock().insert(id, Arc::new(survivor));
+        self.by_node.lock().insert(id, Arc::new(survivor));
         Ok(())
     }
 
@@ -158,35 +154,35 @@ impl Survivors<'_> {
     pub(in crate::store) fn poll(&self) {
         for (id, survivor) in self.all() {
             // Lock the key, so that no other thread of the daemon opens the file during the check.
-            let key = self.store.records().lock_key(id).ok().flatten();
+            let key = self.records.lock_key(id).ok().flatten();
             let is_open = os::is_open_elsewhere(&survivor.file);
             drop(key);
             if !is_open {
                 self.release_survivor(id, &survivor);
             } else if !survivor.is_written {
                 let bytes = os::unlinked_bytes(&*survivor.file);
-                self.store.index.lock().set_unlinked_bytes(id, bytes);
+                self.index.lock().set_unlinked_bytes(id, bytes);
             }
         }
         // This comes last, because the daemon's own descriptor of a survivor holds the record too.
-        self.store.records().poll_loans();
+        self.records.poll_loans();
     }
 
     fn release_survivor(&self, id: NodeId, survivor: &Survivor) {
-        if self.state.by_node.lock().remove(&id).is_none() {
+        if self.by_node.lock().remove(&id).is_none() {
             return;
         }
-        if let Some(Err(e)) = survivor.is_written.then(|| self.store.end_edit(id, &survivor.file)) {
+        if let Some(Err(e)) = survivor.is_written.then(|| self.editor.end_edit(id, &survivor.file)) {
             log::warn!("cannot update the record of a value that was edited in place: {e}");
         }
-        let mut index = self.store.index.lock();
+        let mut index = self.index.lock();
         index.count_close(id);
         index.release(id, 1);
     }
 
     /// Begins to stop the old descriptors of a value that the write watch has discarded. Returns whether they allow its truncation now.
     pub(in crate::store) fn cut_off(&self, id: NodeId, is_room_needed: bool) -> bool {
-        let Some(survivor) = self.state.by_node.lock().get(&id).cloned() else { return true };
+        let Some(survivor) = self.by_node.lock().get(&id).cloned() else { return true };
         // An immutable file cannot be deleted, so one that is still in the trash must wait.
         if !os::stat(&*survivor.file).is_ok_and(|attr| !attr.named) {
             return false;
@@ -220,7 +216,7 @@ impl Survivors<'_> {
         let sentence = "a file that was opened before this daemon started has outgrown the quota, and keeps its \
                         space until it is closed; restart the program that writes it";
         log::warn!("{sentence}");
-        self.store.errors.note_error(sentence.to_owned());
+        self.errors.note_error(sentence.to_owned());
     }
 }
 

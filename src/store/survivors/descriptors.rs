@@ -77,13 +77,13 @@ pub(super) fn is_locked_as_readable(file: &File) -> bool {
     os::lock_range(file, RangeLock::Shared, 0, 1).is_ok_and(|was_free| !was_free)
 }
 
-impl Survivors<'_> {
+impl Survivors {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
     pub(crate) fn note_readable(&self, id: NodeId, state: &StagedState, file: &File) {
         if !state.mark_readable() || state.is_published() {
             return;
         }
-        let tenant = self.store.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
+        let tenant = self.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
         let label = Label { tenant, holder: self.mount().and_then(|mount| mount.holder(id)) };
         let labelled = os::xattr_set(file, READABLE_XATTR, &label.encode(), os::XattrMode::Set);
         if let Err(e) = labelled.or_else(|_| lock_as_readable(file)) {

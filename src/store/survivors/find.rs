@@ -47,27 +47,26 @@ impl Candidates {
     }
 }
 
-impl Survivors<'_> {
+impl Survivors {
     /// Opens the listed files that are still open, or whose edit is unfinished. `stop` is the ID in the mark of the last stop.
     pub(in crate::store) fn listed_candidates(&self, stop: Option<u128>) -> Candidates {
         let list = self.read_open_list();
         // A daemon that keeps no list may have run since, and given the published files other holders.
-        let is_current = if list.stop.is_some() { list.stop == stop } else { self.store.follows_crash() };
+        let is_current = if list.stop.is_some() { list.stop == stop } else { self.run_state.follows_crash() };
         let mut found = Candidates { stop: list.stop, ..Candidates::default() };
         // Clients keep at least half of the daemon's descriptors.
         let most = rustix::process::getrlimit(Resource::Nofile)
             .current
             .map_or(usize::MAX, |limit| limit as usize / 2);
         for (handle, name) in list.lent {
-            let home =
-                Tenant::new(name.as_bytes()).and_then(|tenant| self.store.records().tenant_epoch(&tenant));
+            let home = Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
             let (handle, tenant) =
                 (FileHandle::from_bytes(&handle), home.map_or(u32::MAX, |home| home.number));
             found.lent.push(Loan { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;
         for (handle, mut holders) in list.files {
-            let added = self.store.records().open_by_long_handle(&handle).and_then(|file| {
+            let added = self.records.open_by_long_handle(&handle).and_then(|file| {
                 let Some(file) = file else { return Ok(()) };
                 let record = record_of(&file);
                 let is_edited = record.as_ref().is_some_and(|record| record.editing);
@@ -102,9 +101,9 @@ impl Survivors<'_> {
 
     /// Deletes a staged file that the last daemon left behind.
     pub(in crate::store) fn discard_leftover(&self, name: &[u8], found: &mut Candidates) -> Result<()> {
-        let file = self.store.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
+        let file = self.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
         step!("recover.staging");
-        self.store.disk.staging().unlink(name)?;
+        self.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };
         let holders = Holders::of(Label::of(&file).and_then(|label| label.holder));
         found.add(file, holders)
@@ -118,8 +117,10 @@ impl Survivors<'_> {
         found: &mut Candidates,
     ) -> Result<()> {
         for Interrupted { tenant, key, is_written, has_grown } in edits {
-            let Some(id) = self.store.records().find_key(&tenant, &key)? else { continue };
-            if let Some(file) = is_written.then(|| self.store.attribute_file(id).ok()).flatten().flatten() {
+            let Some(id) = self.records.find_key(&tenant, &key)? else { continue };
+            if let Some(file) =
+                is_written.then(|| self.attributes.attribute_file(id).ok()).flatten().flatten()
+            {
                 found.add(file, Holders::of(None))?;
             }
             self.evict_if_outgrown(id, has_grown)?;
@@ -128,14 +129,14 @@ impl Survivors<'_> {
     }
 
     fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
-        if has_grown && self.store.settings.evicts && self.store.capacity().is_beyond_quota(id) {
-            let (home, place) = self.store.records().locate(id)?;
+        if has_grown && self.settings.evicts && self.capacity.is_beyond_quota(id) {
+            let (home, place) = self.records.locate(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
                 place.key,
                 home.tenant
             );
-            self.store.evicting().evict(id, Reason::Overgrown)?;
+            self.evicting.evict(id, Reason::Overgrown)?;
         }
         Ok(())
     }
@@ -145,13 +146,13 @@ impl Survivors<'_> {
         if found.files.is_empty() && found.lent.is_empty() {
             return;
         }
-        let live = self.store.records().tenant_epochs_in(&Scope::Global);
+        let live = self.records.tenant_epochs_in(&Scope::Global);
         let tenants: HashMap<_, _> =
             live.iter().map(|home| (Label::hash(&home.tenant), home.number)).collect();
         for (file, holders) in found.files.into_values() {
             if let Err(e) = self.adopt(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");
-                self.store.run_state.invalidate_checkpoint();
+                self.run_state.invalidate_checkpoint();
             }
         }
         self.adopt_loans(found.lent);
@@ -162,11 +163,11 @@ impl Survivors<'_> {
     fn adopt_loans(&self, loans: Vec<Loan>) {
         let mut nodes = HashMap::new();
         for (id, survivor) in self.all() {
-            nodes.insert(self.store.records().handle_of(&*survivor.file).to_bytes(), id);
+            nodes.insert(self.records.handle_of(&*survivor.file).to_bytes(), id);
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.store.index.lock().note_deleted(Loan { node, ..loan }, false);
+            self.index.lock().note_deleted(Loan { node, ..loan }, false);
         }
     }
 
@@ -186,7 +187,7 @@ impl Survivors<'_> {
             match self.adopt_edit(id, &holders) {
                 Ok(true) => return Ok(()),
                 // The file is still counted and watched, as one without a key.
-                Ok(false) | Err(_) => self.store.run_state.invalidate_checkpoint(),
+                Ok(false) | Err(_) => self.run_state.invalidate_checkpoint(),
             }
         }
         let label = Label::of(&file);
@@ -207,14 +208,14 @@ impl Survivors<'_> {
         let attr = os::stat(file).ok().filter(|attr| attr.named)?;
         let Record { tenant, key, origin, kind, .. } = record_of(file)?;
         // A failed rename leaves its target in the metadata, and a directory's rename reaches the metadata late.
-        let renaming = self.store.records().tenant_epoch(&tenant).ok()?.relocation.current();
+        let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current();
         let keys = [key].into_iter().chain(origin);
         let keys =
             keys.flat_map(|key| [renaming.as_ref().and_then(|it| it.apply(&key, kind)), Some(key)]).flatten();
         let is_it = |id: &NodeId| {
-            let record = self.store.attribute_file(*id).ok().flatten();
+            let record = self.attributes.attribute_file(*id).ok().flatten();
             record.and_then(|record| os::stat(&record).ok()).is_some_and(|it| it.ino == attr.ino)
         };
-        keys.filter_map(|key| self.store.records().find_key(&tenant, &key).ok()?).find(is_it)
+        keys.filter_map(|key| self.records.find_key(&tenant, &key).ok()?).find(is_it)
     }
 }

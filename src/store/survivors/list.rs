@@ -17,7 +17,6 @@ use super::descriptors::OpenFile;
 use crate::error::Result;
 use crate::format::layout;
 use crate::os;
-use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::root::root_file::write_root_file;
 use crate::store::threads::chore::Chore;
@@ -82,22 +81,22 @@ impl Listing {
     }
 }
 
-impl Survivors<'_> {
+impl Survivors {
     /// Reads the list that the last daemon left. An unusable one counts as empty.
     pub(super) fn read_open_list(&self) -> OpenList {
-        let file = self.store.root.dir.open_file(layout::OPEN, false).ok().flatten();
+        let file = self.root.dir.open_file(layout::OPEN, false).ok().flatten();
         let list = file.and_then(|file| serde_json::from_slice::<OpenList>(&os::read_all(&file).ok()?).ok());
-        let data = self.store.records().long_handle_of(self.store.disk.data());
+        let data = self.records.long_handle_of(self.disk.data());
         list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
     }
 
     /// Remembers what the mount has open, before it drops its tables.
     pub(crate) fn note_mount_ended(&self) {
-        *self.state.listing.at_end.lock() = Some(self.open_in_mount());
+        *self.listing.at_end.lock() = Some(self.open_in_mount());
     }
 
     fn open_in_mount(&self) -> Arc<[Open]> {
-        let at_end = self.state.listing.at_end.lock().clone();
+        let at_end = self.listing.at_end.lock().clone();
         let Some(mount) = self.mount().filter(|_| at_end.is_none()) else {
             return at_end.unwrap_or_default();
         };
@@ -110,29 +109,29 @@ impl Survivors<'_> {
     }
 
     /// Starts a look at the open files on a thread of its own, unless the last one is recent or there is nothing to do.
-    pub(in crate::store) fn look_at_open_files_when_due(&self, store: &Arc<Store>) {
-        self.state.listing.chore.start_if_due(LOOK_INTERVAL, || {
-            let last = self.state.listing.last.lock();
+    pub(in crate::store) fn look_at_open_files_when_due(self: &Arc<Self>) {
+        self.listing.chore.start_if_due(LOOK_INTERVAL, || {
+            let last = self.listing.last.lock();
             let is_resting = last.is_final || last.rests_until.is_some_and(|until| Instant::now() < until);
             let is_idle = || {
                 last.written.as_ref().is_some_and(OpenList::is_empty)
-                    && self.store.index.lock().loans.is_idle()
+                    && self.index.lock().loans.is_idle()
                     && self.is_empty()
                     && self.open_in_mount().is_empty()
             };
-            let store = (!is_resting && !is_idle()).then(|| Arc::clone(store))?;
-            Some(move || store.survivors().look_at_open_files())
+            let survivors = (!is_resting && !is_idle()).then(|| Arc::clone(self))?;
+            Some(move || survivors.look_at_open_files())
         });
     }
 
     /// Releases the survivors that were closed, and lists the files that stay open.
     pub(in crate::store) fn look_at_open_files(&self) {
         // This is long only once after a large removal, so it must not lengthen the rest.
-        self.store.records().probe_removed();
+        self.records.probe_removed();
         let begin = Instant::now();
         self.poll();
         let open = self.open_in_mount();
-        let mut last = self.state.listing.last.lock();
+        let mut last = self.listing.last.lock();
         let seen = std::mem::replace(&mut last.seen, open.iter().map(|it| it.id).collect());
         let (list, _) = self.list_of(open.iter().filter(|it| seen.contains(&it.id)), None);
         last.rests_until = Some(Instant::now() + begin.elapsed() * LOOK_REST);
@@ -142,7 +141,7 @@ impl Survivors<'_> {
         match self.write_open_list(&list) {
             Ok(()) => last.written = Some(list),
             // The list of the last daemon lacks this daemon's holders, so the next one must not trust it.
-            Err(_) if last.written.is_none() && self.store.root.dir.unlink(layout::OPEN).is_ok() => {
+            Err(_) if last.written.is_none() && self.root.dir.unlink(layout::OPEN).is_ok() => {
                 last.written = Some(OpenList::default())
             }
             Err(e) => log::debug!("cannot list the open files: {e}"),
@@ -151,14 +150,14 @@ impl Survivors<'_> {
 
     /// Waits for the look that is under way, and releases the survivors that were closed.
     pub(in crate::store) fn end_looks(&self) {
-        self.state.listing.last.lock().is_final = true;
-        self.state.listing.chore.join();
+        self.listing.last.lock().is_final = true;
+        self.listing.chore.join();
         self.poll();
     }
 
     /// Writes the list of a stop. Returns the values being edited that the next start finds through it.
     pub(in crate::store) fn list_open_files_at(&self, stop: u128) -> HashSet<NodeId> {
-        let edits = self.store.writes.all().into_iter().filter(|write| write.staged_by.is_none());
+        let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> =
             edits.map(|it| Open { id: it.node, file: it.file, holders: Holders::default() }).collect();
         let (list, listed) = self.list_of(self.open_in_mount().iter().chain(&edits), Some(stop));
@@ -181,8 +180,8 @@ impl Survivors<'_> {
         let (mut files, mut listed) = (BTreeMap::<_, Holders>::new(), HashSet::new());
         for Open { id, file, holders } in open {
             // An attached file may be on another filesystem, where a handle means something else.
-            let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.state.device);
-            let Some(handle) = self.store.records().long_handle_of(&**file).filter(|_| is_own) else {
+            let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.device);
+            let Some(handle) = self.records.long_handle_of(&**file).filter(|_| is_own) else {
                 continue;
             };
             files.entry(handle).or_default().add(holders);
@@ -190,28 +189,28 @@ impl Survivors<'_> {
         }
         let mount = self.mount();
         for (id, survivor) in self.all() {
-            let Some(handle) = self.store.records().long_handle_of(&*survivor.file) else { continue };
+            let Some(handle) = self.records.long_handle_of(&*survivor.file) else { continue };
             let holders = files.entry(handle).or_default();
             holders.add(&survivor.holders);
             // A program may open the key again just before a crash, so this daemon's inode is listed in advance.
-            if stop.is_none() && self.store.index.lock().linked(id).is_ok() {
+            if stop.is_none() && self.index.lock().linked(id).is_ok() {
                 holders.add(&Holders::of(mount.as_ref().and_then(|mount| mount.holder(id))));
             }
         }
-        let data = self.store.records().long_handle_of(self.store.disk.data()).unwrap_or_default();
-        let held = self.store.records().held_records().into_iter();
+        let data = self.records.long_handle_of(self.disk.data()).unwrap_or_default();
+        let held = self.records.held_records().into_iter();
         let lent = held.filter_map(|(loan, tenant, _)| Some((loan.handle.to_bytes(), tenant?.to_string())));
         (OpenList { data, stop, files: files.into_iter().collect(), lent: lent.collect() }, listed)
     }
 
     fn write_open_list(&self, list: &OpenList) -> Result<()> {
         if list.is_empty() {
-            return self.store.root.dir.unlink(layout::OPEN).map(drop);
+            return self.root.dir.unlink(layout::OPEN).map(drop);
         }
         // No file stays open through a power loss, and a start that misses the list of a stop scans the store.
         let is_durable = false;
         write_root_file(
-            &self.store.root.dir,
+            &self.root.dir,
             layout::OPEN,
             &serde_json::to_vec(list).unwrap_or_default(),
             is_durable,

@@ -6,6 +6,8 @@
 //! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
 //! ext4 applies to descriptors that are open already.
 //!
+//! `Survivors` owns the list of these files. It may call `ValueEditor`, `AttributeWriter` and the rooms below them.
+//!
 //! # Files that stay open (docs/reference/operations.md)
 //!
 //! With passthrough, the kernel reads and writes an open file without the daemon.
@@ -46,45 +48,80 @@ pub(crate) mod descriptors;
 pub(super) mod find;
 mod list;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::Store;
-use super::index::NodeId;
+use hashbrown::HashMap;
+
+use crate::config::StoreSettings;
+use crate::error::Result;
+use crate::store::attributes::AttributeWriter;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::editing::ValueEditor;
+use crate::store::evict::node_id::NodeId;
+use crate::store::eviction::Evicting;
+use crate::store::index::check::Checked;
+use crate::store::metering::SpaceMeter;
+use crate::store::open_writes::Writes;
+use crate::store::records::Records;
+use crate::store::report::errors::Errors;
+use crate::store::root::run_state::RunState;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::space::Capacity;
 use crate::sync::Mutex;
 
-/// The state that only [`Survivors`] uses.
-pub(super) struct SurvivorsState {
+/// Finds, counts and lists the files that outlive a daemon. It acts for their programs as the mount would.
+pub(crate) struct Survivors {
     by_node: Mutex<HashMap<NodeId, Arc<adopted::Survivor>>>,
     mount: Mutex<Option<Arc<dyn descriptors::Descriptors>>>,
     listing: list::Listing,
     /// The device of the data directory.
     device: u64,
+    editor: Arc<ValueEditor>,
+    attributes: Arc<AttributeWriter>,
+    capacity: Arc<Capacity>,
+    evicting: Arc<Evicting>,
+    meter: Arc<SpaceMeter>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    errors: Arc<Errors>,
+    run_state: Arc<RunState>,
+    settings: Arc<StoreSettings>,
+    root: Arc<StoreRoot>,
 }
 
-tables!(SurvivorsState { by_node, listing });
+tables!(Survivors { by_node, listing } except { editor, attributes, capacity, evicting, meter, records, disk, index, writes, errors, settings, root });
 
-impl SurvivorsState {
-    pub(super) fn new(device: u64) -> Self {
-        SurvivorsState {
+impl Survivors {
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        meter: &Arc<SpaceMeter>,
+        evicting: &Arc<Evicting>,
+        capacity: &Arc<Capacity>,
+        attributes: &Arc<AttributeWriter>,
+        editor: &Arc<ValueEditor>,
+    ) -> Result<Self> {
+        Ok(Survivors {
             by_node: Mutex::default(),
             mount: Mutex::default(),
             listing: list::Listing::new(),
-            device,
-        }
-    }
-}
-
-/// Finds, counts and lists the files that outlive a daemon. It acts for their programs as the mount would, so
-/// it uses the store's operations.
-#[derive(Clone, Copy)]
-pub(crate) struct Survivors<'a> {
-    state: &'a SurvivorsState,
-    store: &'a Store,
-}
-
-impl<'a> Survivors<'a> {
-    pub(super) fn new(store: &'a Store) -> Self {
-        Survivors { state: &store.survivors_state, store }
+            device: base.disk.data().attr()?.dev,
+            editor: Arc::clone(editor),
+            attributes: Arc::clone(attributes),
+            capacity: Arc::clone(capacity),
+            evicting: Arc::clone(evicting),
+            meter: Arc::clone(meter),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            errors: Arc::clone(&base.errors),
+            run_state: Arc::clone(&base.run_state),
+            settings: Arc::clone(&base.settings),
+            root: Arc::clone(&base.root),
+        })
     }
 }

@@ -55,7 +55,7 @@ impl Store {
                 store.disk.shards().close_when_due(Instant::now());
                 store.disk.drop_ready_files(false);
                 store.save_order_when_due();
-                store.survivors().look_at_open_files_when_due(&store);
+                store.survivors().look_at_open_files_when_due();
                 store.verify_idle_tenants_when_due();
                 let poll = if store.writes.are_active() { limits::STAGED_POLL } else { limits::IDLE_POLL };
                 pause = if is_work_left { Duration::ZERO } else { next_round.min(poll) };
