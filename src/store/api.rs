@@ -51,10 +51,12 @@ use crate::store::space::Capacity;
 use crate::store::survivors::Survivors;
 use crate::store::tree::KeyTree;
 use crate::store::tree::nodes::{Identity, NodeAttr};
+use crate::store::write_watch::WriteWatch;
 use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) watch: Arc<WriteWatch>,
     pub(super) survivors: Arc<Survivors>,
     pub(super) editor: Arc<ValueEditor>,
     pub(super) attributes: Arc<AttributeWriter>,
@@ -86,7 +88,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -159,7 +161,9 @@ impl Store {
         ));
         let survivors =
             Arc::new(Survivors::new(&base, &records, &meter, &evicting, &capacity, &attributes, &editor)?);
+        let watch = Arc::new(WriteWatch::new(&base, &quotas, &meter, &capacity, &attributes, &survivors));
         let store = Arc::new(Store {
+            watch,
             survivors,
             editor,
             attributes,
@@ -250,6 +254,10 @@ impl Store {
 
     pub(crate) fn survivors(&self) -> &Arc<Survivors> {
         &self.survivors
+    }
+
+    pub(crate) fn watch(&self) -> &Arc<WriteWatch> {
+        &self.watch
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {

@@ -17,6 +17,7 @@ use crate::store::hits::client_threads::ClientThread;
 use crate::store::hits::counting::NewName;
 use crate::store::index::check::Guard;
 use crate::store::moving::backlog::Backlog;
+use crate::store::open_writes::CutOff;
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 use crate::store::refused_loans::LoanRefusal;
@@ -398,5 +399,17 @@ impl Store {
 
     pub(super) fn end_edit_with(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
         self.editor.end_edit_with(id, file, passed)
+    }
+
+    pub(super) fn start_watch(self: &Arc<Self>) -> Result<()> {
+        self.watch.start_watch()
+    }
+
+    pub(crate) fn on_discarded(&self, cut_off: CutOff) {
+        self.watch.on_discarded(cut_off)
+    }
+
+    pub(crate) fn sample_writes(self: &Arc<Self>) {
+        self.watch.sample_writes()
     }
 }

@@ -5,7 +5,6 @@ mod inherit;
 pub mod publish;
 mod staged;
 mod unnamed;
-mod write_watch;
 
 pub use crate::store::attributes::change as attributes;
 pub use crate::store::disk::checksum;

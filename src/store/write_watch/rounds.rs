@@ -44,10 +44,10 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::WriteWatch;
 use crate::config::limits;
 use crate::error::Result;
 use crate::os;
-use crate::store::Store;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::metering::holdings::{Holdings, Shortage};
 use crate::store::metering::samples::{Growth, WriteSample, by_tenant};
@@ -55,14 +55,15 @@ use crate::store::metering::verdict::{Cause, DiskRisk, Moment, Verdict, verdict}
 use crate::store::open_writes::CutOff;
 use crate::store::threads::worker::start_thread;
 
-impl Store {
+impl WriteWatch {
     /// Starts the write watch, which runs until the store is closed. It does not share the keeper's thread, because
     /// a round of evictions can take long and writers could fill the disk meanwhile.
     pub(in crate::store) fn start_watch(self: &Arc<Self>) -> Result<()> {
-        let (store, writes) = (Arc::downgrade(self), Arc::clone(&self.writes));
+        let watch = Arc::downgrade(self);
+        let writes = Arc::clone(&self.writes);
         let run = move || {
             os::process::stand_back(limits::WATCH_NICE);
-            writes.watch(|| store.upgrade().inspect(Store::sample_writes).is_some());
+            writes.watch(|| watch.upgrade().inspect(WriteWatch::sample_writes).is_some());
         };
         start_thread("fencefs-watch", run)
     }
@@ -76,7 +77,7 @@ impl Store {
     /// be kept.
     pub(crate) fn sample_writes(self: &Arc<Self>) {
         let round = self.writes.round.lock();
-        let (quota, mut samples) = (self.quotas().quota_bytes(), self.meter().samples());
+        let (quota, mut samples) = (self.quotas.quota_bytes(), self.meter.samples());
         // The disk is measured after the values, so that none is judged by a shortage from before its creation.
         let space = self.disk.recent_space();
         let is_full = space.is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES);
@@ -88,7 +89,7 @@ impl Store {
         self.count_idle_edits(&samples);
         let granted: u64 =
             samples.extract_if(.., |sample| sample.growth.is_granted).map(|sample| sample.bytes).sum();
-        let mut holdings = self.meter().holdings(&by_tenant(samples.iter().chain(&lost)), space);
+        let mut holdings = self.meter.holdings(&by_tenant(samples.iter().chain(&lost)), space);
         let (is_disk_short, open_bytes) = (holdings.is_disk_short(), holdings.open_bytes());
         lost.iter().for_each(|sample| holdings.discard(sample.growth.tenant, sample.bytes));
         let written = holdings.written_bytes();
@@ -119,7 +120,7 @@ impl Store {
     /// Takes the values that must give up their room out of `samples`, and marks them as failed.
     fn take_refused(&self, samples: &mut Vec<WriteSample>, holdings: &mut Holdings) -> Vec<WriteSample> {
         // Failed values go first, and before anybody has to pay.
-        let is_crowded = holdings.open_bytes() > self.quotas().quota_bytes() / 2 || holdings.has_payer();
+        let is_crowded = holdings.open_bytes() > self.quotas.quota_bytes() / 2 || holdings.has_payer();
         let mut refused: Vec<_> = samples.extract_if(.., |s| is_crowded && s.state.is_doomed()).collect();
         refused.iter().for_each(|sample| holdings.discard(sample.growth.tenant, sample.bytes));
         samples.sort_by_cached_key(|s| Reverse((s.state.last_growth(), s.bytes)));
@@ -127,7 +128,7 @@ impl Store {
             refused.extend(samples.extract_if(.., |sample| {
                 let moment = Moment::Shortage { holdings, shortage, uncounted_bytes: sample.bytes };
                 let Verdict::Discard(cause) = verdict(&sample.growth, moment) else { return false };
-                sample.state.refuse(&self.capacity().error_for(cause, &sample.growth, moment));
+                sample.state.refuse(&self.capacity.error_for(cause, &sample.growth, moment));
                 holdings.discard(sample.growth.tenant, sample.bytes);
                 true
             }));
@@ -150,14 +151,14 @@ impl Store {
         if matches!(verdict, Verdict::Withhold(Cause::FullDisk) | Verdict::Discard(Cause::FullDisk))
             && !had_failed
         {
-            self.capacity().explain_min_free();
+            self.capacity.explain_min_free();
             if risk.was_short && state.fail_unclaimed() {
                 log::warn!(
                     "a value will not be published: the disk was nearly full while the kernel wrote it"
                 );
             }
         }
-        let is_useless = growth.is_edited && *size_bytes > 0 && self.survivors().is_unreadable(sample.node);
+        let is_useless = growth.is_edited && *size_bytes > 0 && self.survivors.is_unreadable(sample.node);
         matches!(verdict, Verdict::Discard(_))
             || sample.has_key && had_failed
             || is_useless
@@ -180,7 +181,7 @@ impl Store {
                 continue;
             }
             if sample.bytes == 0 {
-                self.meter().count_shrinkage(sample);
+                self.meter.count_shrinkage(sample);
                 continue;
             }
             let quota =
@@ -188,15 +189,15 @@ impl Store {
             if !sample.growth.is_granted && quota.is_some_and(|quota| edited[&sample.growth.tenant] > quota) {
                 continue;
             }
-            let growth = Growth { most_bytes: self.capacity().most_in_place(id), ..sample.growth };
+            let growth = Growth { most_bytes: self.capacity.most_in_place(id), ..sample.growth };
             if let Verdict::Discard(_) = verdict(&growth, Moment::Write) {
                 // The value no longer fits, because this loop has just added another value's growth to usage.
                 self.writes.fail_edit(id);
                 continue;
             }
             // If this unpins the value, the writer gets the error when it closes the file.
-            let pinned = self.check_pin(id, &sample.file);
-            if let Err(e) = self.meter().recount(id, &sample.file) {
+            let pinned = self.attributes.check_pin(id, &sample.file);
+            if let Err(e) = self.meter.recount(id, &sample.file) {
                 log::debug!("a value that is edited in place is counted at its close: {e} ({pinned:?})");
             }
         }
@@ -205,12 +206,12 @@ impl Store {
     /// Fails a value, evicts it if it is published, and truncates it if no reader can then see zeros.
     fn discard_sampled(self: &Arc<Self>, sample: &WriteSample, is_room_needed: bool, in_background: bool) {
         let WriteSample { node, growth: Growth { is_edited, .. }, ref state, ref file, .. } = *sample;
-        let (store, lost) = (Arc::downgrade(self), Arc::clone(state));
+        let (watch, lost) = (Arc::downgrade(self), Arc::clone(state));
         let may_truncate = move || {
-            store.upgrade().is_some_and(|store| {
-                (!is_edited || store.capacity().evict_edited(node))
+            watch.upgrade().is_some_and(|watch| {
+                (!is_edited || watch.capacity.evict_edited(node))
                     // Both are always called, since each begins to stop its own descriptors.
-                    && store.survivors().cut_off(node, is_room_needed) & store.writes.cut_off(node, &lost, is_room_needed)
+                    && watch.survivors.cut_off(node, is_room_needed) & watch.writes.cut_off(node, &lost, is_room_needed)
             })
         };
         // A value that was kept at the last sample needs no thread, unless it is to be truncated now.

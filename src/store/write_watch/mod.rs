@@ -1,0 +1,52 @@
+//! `WriteWatch` samples the files that are being written, and discards those that cannot be kept. It owns the thread
+//! that does so.
+//!
+//! It may call `Survivors`, `AttributeWriter`, `Capacity` and the rooms below them.
+
+mod rounds;
+
+use std::sync::Arc;
+
+use crate::store::attributes::AttributeWriter;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::index::check::Checked;
+use crate::store::metering::SpaceMeter;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::space::Capacity;
+use crate::store::survivors::Survivors;
+
+/// Watches the size of the files that are being written.
+pub(crate) struct WriteWatch {
+    survivors: Arc<Survivors>,
+    attributes: Arc<AttributeWriter>,
+    capacity: Arc<Capacity>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+}
+
+impl WriteWatch {
+    pub(super) fn new(
+        base: &BaseParts,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        capacity: &Arc<Capacity>,
+        attributes: &Arc<AttributeWriter>,
+        survivors: &Arc<Survivors>,
+    ) -> Self {
+        WriteWatch {
+            survivors: Arc::clone(survivors),
+            attributes: Arc::clone(attributes),
+            capacity: Arc::clone(capacity),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+        }
+    }
+}
