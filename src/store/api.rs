@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::config::{DiskAmount, StoreSettings};
 use crate::error::{Error, Result};
-use crate::key::{Key, Tenant};
+use crate::key::{Key, RecordKind, Tenant};
 use crate::ledger::{Pending, StorageFile};
 use crate::os::{Attr, Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
@@ -17,6 +17,7 @@ use crate::store::counters::Counters;
 use crate::store::counting::shared::HasCounters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
+use crate::store::disk::owner::Owner;
 use crate::store::editing::ValueEditor;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
@@ -48,14 +49,18 @@ use crate::store::report::sizing::Sizing;
 use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
+use crate::store::space::growth::Allocation;
 use crate::store::survivors::Survivors;
 use crate::store::tree::KeyTree;
 use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::write_watch::WriteWatch;
+use crate::store::writing::ValueWriter;
+use crate::store::writing::staged::Staged;
 use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) writer: Arc<ValueWriter>,
     pub(super) watch: Arc<WriteWatch>,
     pub(super) survivors: Arc<Survivors>,
     pub(super) editor: Arc<ValueEditor>,
@@ -88,7 +93,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -162,7 +167,12 @@ impl Store {
         let survivors =
             Arc::new(Survivors::new(&base, &records, &meter, &evicting, &capacity, &attributes, &editor)?);
         let watch = Arc::new(WriteWatch::new(&base, &quotas, &meter, &capacity, &attributes, &survivors));
+        let writer = Arc::new(ValueWriter::new(
+            &base, &records, &quotas, &meter, &lifetimes, &evicting, &capacity, &tree, &hits, &reader,
+            &mover, &editor, &survivors, &watch,
+        ));
         let store = Arc::new(Store {
+            writer,
             watch,
             survivors,
             editor,
@@ -260,6 +270,10 @@ impl Store {
         &self.watch
     }
 
+    pub(crate) fn writer(&self) -> &Arc<ValueWriter> {
+        &self.writer
+    }
+
     pub(crate) fn disk(&self) -> &Arc<Disk> {
         &self.disk
     }
@@ -318,22 +332,6 @@ impl Store {
     /// Subscribes to the store's future events, with which the mount invalidates the kernel's caches.
     pub fn subscribe(&self) -> mpsc::Receiver<Event> {
         self.events.subscribe()
-    }
-
-    /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
-    pub fn probe_file(&self) -> Result<std::fs::File> {
-        let name = format!("probe.{}", self.disk.next_serial());
-        let create = || self.disk.spare().retry(|| self.disk.staging().create_file(&name, 0o600));
-        let file = match create() {
-            // A mount asks for this file before its keeper runs.
-            Err(e) if e.is_full_disk() => {
-                self.evicting().keep();
-                create()?
-            }
-            created => created?,
-        };
-        self.disk.staging().unlink(&name)?;
-        Ok(file)
     }
 
     /// Checks, before a removal, that everything below a tenant's directory belongs to that tenant.
@@ -991,5 +989,62 @@ impl Store {
     /// [`Store::end_edit`].
     pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
         self.editor.begin_nameless_edit(id, file)
+    }
+
+    /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
+    /// space.
+    ///
+    /// One call can take any amount of space, faster than the write watch could react. So the calls run one
+    /// at a time, and each first checks the quotas against all open files.
+    pub fn allocate(
+        self: &Arc<Self>,
+        id: NodeId,
+        file: &File,
+        is_edited: bool,
+        range: Allocation,
+    ) -> Result<()> {
+        self.writer.allocate(id, file, is_edited, range)
+    }
+
+    /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
+    /// up the room that the record's metadata needs.
+    pub fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
+        self.writer.hold_room_for_record(id, file)
+    }
+
+    /// Makes a staged value the value of its key, and returns the node that it replaced, if any. On an error
+    /// nothing has changed for readers, and the value is still staged.
+    ///
+    /// With `still_open` the writer may continue: the record is flagged as being edited, and the caller ends
+    /// that with [`Store::end_edit`].
+    pub fn publish(&self, staged: &mut Staged, still_open: bool) -> Result<Option<NodeId>> {
+        self.writer.publish(staged, still_open)
+    }
+
+    /// Creates a staged value for the entry `name` of `parent`, with a pending node that gets the name at
+    /// publication.
+    pub fn stage(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        kind: RecordKind,
+        owner: Owner,
+    ) -> Result<Staged> {
+        self.writer.stage(parent, name, kind, owner)
+    }
+
+    /// Ends the edit of a value that was published while still open, once its last writer has closed it.
+    pub fn end_writing(&self, staged: &Staged) -> Result<()> {
+        self.writer.end_writing(staged)
+    }
+
+    /// Moves a staged value to the entry `name` of `parent` before it is published.
+    pub fn retarget(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.writer.retarget(staged, parent, name)
+    }
+
+    /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
+    pub fn probe_file(&self) -> Result<std::fs::File> {
+        self.writer.probe_file()
     }
 }

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, Tenant};
 use crate::os::{Attr, Handles, Timespec, XattrMode};
 use crate::store::disk::checksum::{StreamingChecksum, Summed};
+use crate::store::disk::owner::Owner;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
 use crate::store::evict::node_id::NodeId;
@@ -17,14 +18,16 @@ use crate::store::hits::client_threads::ClientThread;
 use crate::store::hits::counting::NewName;
 use crate::store::index::check::Guard;
 use crate::store::moving::backlog::Backlog;
-use crate::store::open_writes::CutOff;
+use crate::store::open_writes::{CutOff, StagedState};
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 use crate::store::refused_loans::LoanRefusal;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
+use crate::store::space::growth::Allocation;
 use crate::store::threads::turn::Turn;
 use crate::store::tree::entry_name::EntryName;
+use crate::store::writing::staged::Staged;
 use crate::store::{MissingDrive, StandInCause, Store};
 
 impl Store {
@@ -411,5 +414,68 @@ impl Store {
 
     pub(crate) fn sample_writes(self: &Arc<Self>) {
         self.watch.sample_writes()
+    }
+
+    pub(crate) fn hold_room(&self, staged: &mut Staged, attr: &Attr) -> Result<bool> {
+        self.writer.hold_room(staged, attr)
+    }
+
+    pub(crate) fn lack_of_room(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        id: NodeId,
+        attr: &Attr,
+        old: Option<NodeId>,
+    ) -> Option<Error> {
+        self.writer.lack_of_room(tenant_epoch, id, attr, old)
+    }
+
+    pub(crate) fn stage_temporary(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        owner: Owner,
+    ) -> Result<Staged> {
+        self.writer.stage_temporary(parent, name, owner)
+    }
+
+    pub(crate) fn prepare_next_temporary(&self) {
+        self.writer.prepare_next_temporary()
+    }
+
+    pub(crate) fn allocate_staged(
+        self: &Arc<Self>,
+        id: NodeId,
+        file: &File,
+        state: &StagedState,
+        range: Allocation,
+    ) -> Result<()> {
+        self.writer.allocate_staged(id, file, state, range)
+    }
+
+    pub(super) fn target_of(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
+        self.writer.target_of(staged)
+    }
+
+    pub(crate) fn stage_unnamed(self: &Arc<Self>, dir: NodeId, owner: Owner) -> Result<Staged> {
+        self.writer.stage_unnamed(dir, owner)
+    }
+
+    pub(crate) fn name(
+        &self,
+        staged: &mut Staged,
+        dir: NodeId,
+        name: &[u8],
+        client: Option<Opener>,
+    ) -> Result<()> {
+        self.writer.name(staged, dir, name, client)
+    }
+
+    pub(crate) fn prepare_to_link(&self, staged: &mut Staged, dir: NodeId, name: &[u8]) -> Result<()> {
+        self.writer.prepare_to_link(staged, dir, name)
+    }
+
+    pub(crate) fn unname(&self, staged: &Staged) {
+        self.writer.unname(staged)
     }
 }

@@ -3,21 +3,21 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::ValueWriter;
 use crate::error::{Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, XattrMode};
-use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::space::growth::Allocation;
 
-impl Store {
+impl ValueWriter {
     /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
     /// space.
     ///
     /// One call can take any amount of space, faster than the write watch could react. So the calls run one
     /// at a time, and each first checks the quotas against all open files.
-    pub fn allocate(
+    pub(crate) fn allocate(
         self: &Arc<Self>,
         id: NodeId,
         file: &File,
@@ -27,26 +27,26 @@ impl Store {
         let Allocation { mode, offset, length } = range;
         let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
         let allocate =
-            || self.capacity().within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
+            || self.capacity.within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
         if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
             return allocate();
         }
-        if self.capacity().grant(id, file, offset.saturating_add(length))? {
-            let make_room = || self.capacity().free_for(tenant, range.adds(&os::stat(file)?));
-            return self.capacity().allocate_as_room_comes(allocate, make_room);
+        if self.capacity.grant(id, file, offset.saturating_add(length))? {
+            let make_room = || self.capacity.free_for(tenant, range.adds(&os::stat(file)?));
+            return self.capacity.allocate_as_room_comes(allocate, make_room);
         }
-        let _alone = self.capacity().lock_allocations();
+        let _alone = self.capacity.lock_allocations();
         let make_room = || {
-            self.sample_writes();
-            self.capacity().room_to_allocate(id, &os::stat(file)?, is_edited, range)
+            self.watch.sample_writes();
+            self.capacity.room_to_allocate(id, &os::stat(file)?, is_edited, range)
         };
         make_room()?;
-        self.capacity().allocate_as_room_comes(allocate, make_room)
+        self.capacity.allocate_as_room_comes(allocate, make_room)
     }
 
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
     /// up the room that the record's metadata needs.
-    pub fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
+    pub(crate) fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
         let (tenant_epoch, key) = {
             let index = self.index.lock();
             // A node that is gone will not be published, and needs no room.

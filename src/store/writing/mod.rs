@@ -1,11 +1,110 @@
-//! Writing values: staging, publication, and edits in place.
+//! `ValueWriter` stages new values and publishes them. It owns no state: each value's state is in its `Staged`.
+//!
+//! It may call `WriteWatch`, `ValueEditor`, `RecordMover`, `Capacity` and the rooms below them.
 
 mod growth;
 mod inherit;
 pub mod publish;
-mod staged;
+pub(super) mod staged;
 mod unnamed;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::editing::ValueEditor;
+use crate::store::eviction::Evicting;
+use crate::store::hits::HitCounter;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::root::run_state::RunState;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::space::Capacity;
+use crate::store::survivors::Survivors;
+use crate::store::tree::KeyTree;
+use crate::store::write_watch::WriteWatch;
 
 pub use crate::store::attributes::change as attributes;
 pub use crate::store::disk::checksum;
 pub use crate::store::editing::edit;
+
+impl std::fmt::Debug for ValueWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ValueWriter({})", self.root.path.display())
+    }
+}
+
+/// Stages and publishes values.
+pub(crate) struct ValueWriter {
+    watch: Arc<WriteWatch>,
+    survivors: Arc<Survivors>,
+    editor: Arc<ValueEditor>,
+    mover: Arc<RecordMover>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    tree: Arc<KeyTree>,
+    capacity: Arc<Capacity>,
+    evicting: Arc<Evicting>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    run_state: Arc<RunState>,
+    counters: Arc<SharedCounters>,
+    root: Arc<StoreRoot>,
+}
+
+impl ValueWriter {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        lifetimes: &Arc<Lifetimes>,
+        evicting: &Arc<Evicting>,
+        capacity: &Arc<Capacity>,
+        tree: &Arc<KeyTree>,
+        hits: &Arc<HitCounter>,
+        reader: &Arc<ValueReader>,
+        mover: &Arc<RecordMover>,
+        editor: &Arc<ValueEditor>,
+        survivors: &Arc<Survivors>,
+        watch: &Arc<WriteWatch>,
+    ) -> Self {
+        ValueWriter {
+            watch: Arc::clone(watch),
+            survivors: Arc::clone(survivors),
+            editor: Arc::clone(editor),
+            mover: Arc::clone(mover),
+            reader: Arc::clone(reader),
+            hits: Arc::clone(hits),
+            tree: Arc::clone(tree),
+            capacity: Arc::clone(capacity),
+            evicting: Arc::clone(evicting),
+            lifetimes: Arc::clone(lifetimes),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            run_state: Arc::clone(&base.run_state),
+            counters: Arc::clone(&base.counters),
+            root: Arc::clone(&base.root),
+        }
+    }
+}

@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::ValueWriter;
 use super::inherit::Inheritance;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
-use crate::store::Store;
 use crate::store::disk::checksum::{StreamingChecksum, Summed};
 use crate::store::disk::owner::Owner;
 use crate::store::disk::ready_files::ReadyFile;
@@ -48,7 +48,7 @@ pub struct Staged {
     pub(super) progress: PublishProgress,
     /// Whether the value will be published pinned, as set with `user.fencefs.pin`.
     pub pinned: bool,
-    store: Arc<Store>,
+    writer: Arc<ValueWriter>,
     /// `Some(bits)` if the value overwrites an existing file: it keeps that file's owner and mode, except for the
     /// set-id `bits` that writing has cleared. `None` if it is a new file, which replaces whatever has the key.
     pub overwrites: Option<u32>,
@@ -64,21 +64,21 @@ pub struct Staged {
     passing: Option<Arc<StreamingChecksum>>,
     /// The node's edit count (`Writes::edits_of`) when the value was staged.
     pub(super) edits: u64,
-    /// The room that [`Store::hold_room`] has reserved for the publication.
+    /// The room that [`ValueWriter::hold_room`] has reserved for the publication.
     pub(super) room: Option<HeldRoom>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
     /// The value's creation has changed its directory's times, and no call waits for its publication.
     pub(crate) is_late: bool,
     pub(super) named_by: NamedBy,
-    /// The value was published while its writer had it open, so [`Store::end_writing`] has an edit to end.
+    /// The value was published while its writer had it open, so [`ValueWriter::end_writing`] has an edit to end.
     pub(super) is_edited: bool,
 }
 
 impl Staged {
     /// Records that the value is open for reading too.
     pub(crate) fn note_readable(&self) {
-        self.store.survivors().note_readable(self.node, &self.state, &self.file);
+        self.writer.survivors.note_readable(self.node, &self.state, &self.file);
     }
 
     /// The open file. It is in the staging directory until the value is published, and is the key's record
@@ -116,13 +116,13 @@ impl Staged {
 
     /// Returns whether the value is still staged and its key does not exist yet.
     pub fn is_new(&self) -> bool {
-        self.is_staged() && self.store.target_of(self).is_ok_and(|(_, old)| old.is_none())
+        self.is_staged() && self.writer.target_of(self).is_ok_and(|(_, old)| old.is_none())
     }
 
     /// The epoch that the tenant must be in for the value to be published: the one that the writer asked for, or
     /// else the one in which the write began.
     pub fn epoch(&self) -> Epoch {
-        self.expected.unwrap_or_else(|| self.store.shown_epoch(&self.tenant_epoch))
+        self.expected.unwrap_or_else(|| self.writer.tree.shown_epoch(&self.tenant_epoch))
     }
 
     /// Makes the publication fail unless the tenant is at this epoch.
@@ -139,7 +139,7 @@ impl Staged {
     /// published.
     pub fn admitted(&self) -> Result<()> {
         if let Some(expected) = self.expected {
-            self.store.require_epoch(&self.tenant_epoch, expected)?;
+            self.writer.tree.require_epoch(&self.tenant_epoch, expected)?;
         }
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
@@ -163,7 +163,7 @@ impl Staged {
 
     /// Allows passthrough writes to the value, if the disk has ample room (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
-        self.state.leave_to_kernel(self.store.disk.headroom());
+        self.state.leave_to_kernel(self.writer.disk.headroom());
     }
 
     /// Returns whether passthrough writes to the value are allowed.
@@ -190,7 +190,7 @@ impl Staged {
     /// from before the copy, so that the publication can detect and merge later changes.
     pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
         self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
-        self.store.disk.spare().retry(|| copy_attributes(old, &self.file))
+        self.writer.disk.spare().retry(|| copy_attributes(old, &self.file))
     }
 
     /// Makes a value for a new key inherit at its publication. If another writer publishes the same key first, this
@@ -207,7 +207,7 @@ impl Staged {
     /// Releases the room that was held for the value, if any.
     pub(super) fn release_room(&mut self) {
         if let Some(room) = self.room.take() {
-            self.store.quotas().release(room);
+            self.writer.quotas.release(room);
         }
     }
 
@@ -219,7 +219,7 @@ impl Staged {
     /// Writes the data to the disk, so that the record can be flagged as synced. After a failure the value is never
     /// published.
     pub fn write_out(&mut self) -> Result<()> {
-        if !self.store.root.notes_syncs {
+        if !self.writer.root.notes_syncs {
             return self.sync_with(|file| os::sync_file(file));
         }
         self.sync_with(|file| os::write_out(file))?;
@@ -247,10 +247,10 @@ impl Staged {
             return;
         }
         let is_lost = self.is_doomed() && self.lost().kind() == Kind::NoSpace && self.state.fail_unclaimed();
-        if !is_lost || !self.store.writes.cut_off(self.node, &self.state, false) {
+        if !is_lost || !self.writer.writes.cut_off(self.node, &self.state, false) {
             return;
         }
-        match self.store.disk.free_blocks_of(&self.file) {
+        match self.writer.disk.free_blocks_of(&self.file) {
             Ok(()) => self.has_freed_room = true,
             Err(e) => log::warn!("cannot free the room of a discarded value: {e}"),
         }
@@ -262,12 +262,12 @@ impl Staged {
             self.progress = PublishProgress::Discarded;
             // Only unlink the file. A program that has it open may keep writing, so the write watch keeps sampling
             // it until this `Staged` is dropped.
-            if let Err(e) = self.store.disk.staging().unlink(&self.name) {
+            if let Err(e) = self.writer.disk.staging().unlink(&self.name) {
                 log::warn!(
                     "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
                 );
             }
-            self.store.index.lock().abandon(self.node);
+            self.writer.index.lock().abandon(self.node);
         }
         self.release_room();
     }
@@ -276,19 +276,19 @@ impl Staged {
 impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
-        self.store.index.lock().end_grant(self.node);
+        self.writer.index.lock().end_grant(self.node);
         // The writer of a discarded value could still write to its file, so the write watch kept sampling it. Stop that
         // now.
         if self.progress == PublishProgress::Discarded {
-            self.store.writes.forget_staged(&self.name);
+            self.writer.writes.forget_staged(&self.name);
         }
     }
 }
 
-impl Store {
+impl ValueWriter {
     /// Creates a staged value for the entry `name` of `parent`, with a pending node that gets the name at
     /// publication.
-    pub fn stage(
+    pub(crate) fn stage(
         self: &Arc<Self>,
         parent: NodeId,
         name: &[u8],
@@ -298,7 +298,7 @@ impl Store {
         self.stage_in(parent, name, kind, owner, || None)
     }
 
-    /// [`Store::stage`] for a temporary file, which may get a file that was made ahead.
+    /// [`ValueWriter::stage`] for a temporary file, which may get a file that was made ahead.
     pub(crate) fn stage_temporary(
         self: &Arc<Self>,
         parent: NodeId,
@@ -329,7 +329,7 @@ impl Store {
         let (tenant_epoch, replaces) = {
             let index = self.index.lock();
             index.dir(parent)?;
-            self.records().refuse_long_key(&index, parent, name)?;
+            self.records.refuse_long_key(&index, parent, name)?;
             (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name))
         };
         // Hold the lease until the file is registered, so that a removal finds every staged file that it must
@@ -337,7 +337,7 @@ impl Store {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");
         let tenant = tenant_epoch.number;
-        self.capacity().make_room_to_stage(Evictor::writer(tenant, replaces))?;
+        self.capacity.make_room_to_stage(Evictor::writer(tenant, replaces))?;
         let (staged_name, file) = match ready() {
             Some(ReadyFile { name, file, .. }) => (name, file),
             None => {
@@ -345,7 +345,7 @@ impl Store {
                     format!("{}.{}", Digest::of(&tenant_epoch.tenant, name, kind), self.disk.next_serial());
                 let create = || self.disk.staging().create_file(&name, owner.mode & 0o7777);
                 let file = self
-                    .capacity()
+                    .capacity
                     .with_room_to_replace(tenant, replaces.is_some(), || self.disk.restoring(create))?;
                 (name, file)
             }
@@ -366,7 +366,7 @@ impl Store {
         let (file, state) = (Arc::new(file), Arc::new(StagedState::default()));
         if kind == RecordKind::File {
             self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
-            self.meter().wake_watch();
+            self.meter.wake_watch();
         }
         let staged = Staged {
             file,
@@ -382,9 +382,9 @@ impl Store {
             written_out: false,
             has_freed_room: false,
             opener: None,
-            store: Arc::clone(self),
+            writer: Arc::clone(self),
             state,
-            passing: self.new_checksum().filter(|_| kind == RecordKind::File),
+            passing: self.reader.new_checksum().filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
             room: None,
             closed_bytes: None,
@@ -393,7 +393,7 @@ impl Store {
             is_edited: false,
         };
         if kind == RecordKind::File {
-            self.capacity().grant_new(node)?;
+            self.capacity.grant_new(node)?;
         }
         Ok(staged)
     }
@@ -418,25 +418,29 @@ impl Store {
     }
 
     /// Ends the edit of a value that was published while still open, once its last writer has closed it.
-    pub fn end_writing(&self, staged: &Staged) -> Result<()> {
-        if staged.is_edited { self.end_edit_with(staged.node, &staged.file, staged.passed()) } else { Ok(()) }
+    pub(crate) fn end_writing(&self, staged: &Staged) -> Result<()> {
+        if staged.is_edited {
+            self.editor.end_edit_with(staged.node, &staged.file, staged.passed())
+        } else {
+            Ok(())
+        }
     }
 
     /// Moves a staged value to the entry `name` of `parent` before it is published.
-    pub fn retarget(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn retarget(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
         let mut index = self.index.lock();
         index.dir(parent)?;
         if index.tenant_of(parent)?.home.number != staged.tenant_epoch.number {
             return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
         }
-        self.records().refuse_long_key(&index, parent, name)?;
+        self.records.refuse_long_key(&index, parent, name)?;
         index.retarget(staged.node, parent, name);
         Ok(())
     }
 
     /// Returns the key that a staged value will get, and the node that has that key now. Fails if that node
     /// cannot be replaced.
-    pub(super) fn target_of(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
+    pub(in crate::store) fn target_of(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
         let index = self.index.lock();
         let node = index.get(staged.node)?;
         let parent = index.parent_of(node);
@@ -450,5 +454,21 @@ impl Store {
             }
             _ => Ok((key, old)),
         }
+    }
+
+    /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
+    pub(crate) fn probe_file(&self) -> Result<std::fs::File> {
+        let name = format!("probe.{}", self.disk.next_serial());
+        let create = || self.disk.spare().retry(|| self.disk.staging().create_file(&name, 0o600));
+        let file = match create() {
+            // A mount asks for this file before its keeper runs.
+            Err(e) if e.is_full_disk() => {
+                self.evicting.keep();
+                create()?
+            }
+            created => created?,
+        };
+        self.disk.staging().unlink(&name)?;
+        Ok(file)
     }
 }

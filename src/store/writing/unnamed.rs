@@ -1,18 +1,18 @@
 //! Unnamed values, for O_TMPFILE. Their pending node has no directory, so no publication of them succeeds until
-//! [`Store::name`] gives them a place.
+//! [`ValueWriter::name`] gives them a place.
 
 use std::sync::Arc;
 
+use super::ValueWriter;
 use super::staged::{NamedBy, Staged};
 use crate::error::Result;
 use crate::os;
-use crate::store::Store;
 use crate::store::disk::owner::Owner;
 use crate::store::evict::Opener;
 use crate::store::index::{NOWHERE, NodeId};
 use crate::store::record_file::RecordPath;
 
-impl Store {
+impl ValueWriter {
     /// Stages a value without a name in the tenant of `dir`. It does not keep `dir` from being removed.
     pub(crate) fn stage_unnamed(self: &Arc<Self>, dir: NodeId, owner: Owner) -> Result<Staged> {
         self.stage_temporary(dir, b"", owner).inspect(|staged| self.unname(staged))
@@ -43,7 +43,7 @@ impl Store {
         let key = index.key_in(dir, name)?;
         let has_reserve = index.tenant_of(dir)?.guaranteed_bytes() > 0;
         drop(index);
-        self.records().read_target(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
+        self.records.read_target(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
         // The room is not kept, since an earlier link may need it. Others may take it too, so no reserve pays for it.
         if !has_reserve {
             self.hold_room(staged, &os::stat(&*staged.file)?)?;
