@@ -22,7 +22,7 @@ use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
 use crate::scope::Scope;
 use crate::store::Store;
-use crate::store::namespace::tenants::unknown;
+use crate::store::tenants::lives::unknown;
 
 /// Who asks, and through which control file.
 #[derive(Debug, Clone)]

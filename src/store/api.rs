@@ -30,8 +30,6 @@ use crate::store::index::open_nodes::OpenGuard;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::namespace::declared::Declared;
-use crate::store::namespace::misfits::Misfits;
 use crate::store::open_writes::Writes;
 use crate::store::quotas::Quotas;
 use crate::store::quotas::size::MountSizes;
@@ -51,6 +49,7 @@ use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::store::space::growth::Allocation;
 use crate::store::survivors::Survivors;
+use crate::store::tenants::Tenants;
 use crate::store::tree::KeyTree;
 use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::write_watch::WriteWatch;
@@ -60,6 +59,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) tenants: Arc<Tenants>,
     pub(super) writer: Arc<ValueWriter>,
     pub(super) watch: Arc<WriteWatch>,
     pub(super) survivors: Arc<Survivors>,
@@ -87,13 +87,11 @@ pub struct Store {
     pub(super) settings: Arc<StoreSettings>,
     /// Counters since the store was opened.
     pub counters: Counters,
-    pub(super) declared: Declared,
-    pub(super) misfits: crate::sync::Mutex<Misfits>,
     /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -171,7 +169,18 @@ impl Store {
             &base, &records, &quotas, &meter, &lifetimes, &evicting, &capacity, &tree, &hits, &reader,
             &mover, &editor, &survivors, &watch,
         ));
+        let tenants = Arc::new(Tenants::new(
+            &base,
+            &records,
+            &quotas,
+            &lifetimes,
+            &evicting,
+            &removing,
+            &tree,
+            &attributes,
+        ));
         let store = Arc::new(Store {
+            tenants,
             writer,
             watch,
             survivors,
@@ -198,8 +207,6 @@ impl Store {
             run_state: base.run_state,
             settings: base.settings,
             counters: Counters::default(),
-            declared: Default::default(),
-            misfits: Default::default(),
             root: base.root,
         });
         base.counters.bind(&store);
@@ -272,6 +279,10 @@ impl Store {
 
     pub(crate) fn writer(&self) -> &Arc<ValueWriter> {
         &self.writer
+    }
+
+    pub(crate) fn tenants(&self) -> &Arc<Tenants> {
+        &self.tenants
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -1046,5 +1057,31 @@ impl Store {
     /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
     pub fn probe_file(&self) -> Result<std::fs::File> {
         self.writer.probe_file()
+    }
+
+    /// Makes a tenant, with its directory's mode and owner. A failure removes the directories again.
+    pub fn make_tenant(&self, name: &[u8], mode: u32, uid: u32, gid: u32) -> Result<NodeId> {
+        self.tenants.make_tenant(name, mode, uid, gid)
+    }
+
+    /// Removes an empty tenant.
+    pub fn remove_tenant(&self, name: &[u8]) -> Result<()> {
+        self.tenants.remove_tenant(name)
+    }
+
+    /// Changes a tenant's limits, durably. Refuses a new quota below the tenant's pinned bytes, and a reserve
+    /// above the tenant's quota or above what the other tenants' reserves leave of the store's quota.
+    pub fn change_tenant_limits(
+        &self,
+        tenant: &Tenant,
+        change: impl FnOnce(&mut TenantLimits),
+    ) -> Result<()> {
+        self.tenants.change_tenant_limits(tenant, change)
+    }
+
+    /// Sets the store's quota until the store is next opened. Refuses a quota below the reserved or the
+    /// pinned bytes.
+    pub fn set_quota_bytes(&self, bytes: u64) -> Result<()> {
+        self.tenants.set_quota_bytes(bytes)
     }
 }

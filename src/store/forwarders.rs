@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::{DeclaredSettings, DiskAmount, TenantsFile};
 use crate::error::{Error, Result};
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, Tenant};
@@ -25,6 +26,7 @@ use crate::store::refused_loans::LoanRefusal;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
 use crate::store::space::growth::Allocation;
+use crate::store::tenants::tenant_limits::TenantLimits;
 use crate::store::threads::turn::Turn;
 use crate::store::tree::entry_name::EntryName;
 use crate::store::writing::staged::Staged;
@@ -477,5 +479,57 @@ impl Store {
 
     pub(crate) fn unname(&self, staged: &Staged) {
         self.writer.unname(staged)
+    }
+
+    pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
+        self.tenants.check_declared_reserves(file)
+    }
+
+    pub(crate) fn differs_from(&self, file: &TenantsFile) -> Result<bool> {
+        self.tenants.differs_from(file)
+    }
+
+    pub(crate) fn declare_tenants(&self, file: &TenantsFile, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
+        self.tenants.declare_tenants(file, touched)
+    }
+
+    pub(super) fn make_tenant_as_declared(&self, name: &[u8], owner: Owner) -> Result<NodeId> {
+        self.tenants.make_tenant_as_declared(name, owner)
+    }
+
+    pub(crate) fn note_declared(&self, file: &TenantsFile) {
+        self.tenants.note_declared(file)
+    }
+
+    pub(crate) fn declared_limits(&self, tenant: &Tenant, stored: TenantLimits) -> Option<TenantLimits> {
+        self.tenants.declared_limits(tenant, stored)
+    }
+
+    pub(super) fn set_first_limits(&self, tenant: &Tenant, wanted: TenantLimits) -> Result<()> {
+        self.tenants.set_first_limits(tenant, wanted)
+    }
+
+    pub(super) fn load_tenants(&self) -> Result<()> {
+        self.tenants.load_tenants()
+    }
+
+    pub(super) fn is_marked_as_waiting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> bool {
+        self.tenants.is_marked_as_waiting(tenant, declared)
+    }
+
+    pub(super) fn mark_as_waiting(&self, tenant: &Tenant, declared: Option<&DeclaredSettings>) {
+        self.tenants.mark_as_waiting(tenant, declared)
+    }
+
+    pub(super) fn retry_misfits(&self) {
+        self.tenants.retry_misfits()
+    }
+
+    pub(super) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
+        self.tenants.check_tenant_limits(tenant, limits)
+    }
+
+    pub(crate) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
+        self.tenants.set_quota(quota)
     }
 }

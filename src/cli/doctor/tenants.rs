@@ -10,7 +10,7 @@ use crate::cli::shared::holders::abridged;
 use crate::cli::shared::table::counted;
 use crate::cli::shared::tenant_changes;
 use crate::config::{Declaration, TenantsFile};
-use crate::store::namespace::declared::check_for_empty_store;
+use crate::store::tenants::declared::check_for_empty_store;
 
 /// How many differing tenants are named.
 const MOST_NAMED: usize = 10;

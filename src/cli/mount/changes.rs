@@ -3,7 +3,7 @@
 use super::options::table::{self, Reload};
 use crate::cli::shared::tenant_changes::differences;
 use crate::config::{Declaration, TenantsFile};
-use crate::store::namespace::declared::TenantSettings;
+use crate::store::tenants::declared::TenantSettings;
 
 /// One line for each option that differs and has an effect on a running mount.
 pub(super) fn of_options(old: &[String], new: &[String]) -> Vec<String> {

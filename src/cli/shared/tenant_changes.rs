@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::config::{Declaration, TenantsFile, format_size};
-use crate::store::namespace::declared::TenantSettings;
+use crate::store::tenants::declared::TenantSettings;
 
 /// The stored settings of each tenant of the file, in its order. A tenant that does not exist has `None`.
 pub(in crate::cli) fn stored(file: &TenantsFile, store: &Path) -> Vec<Option<TenantSettings>> {

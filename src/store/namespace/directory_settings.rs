@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::tenant_limits::TenantLimits;
 use crate::config::TenantEviction;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
@@ -18,6 +17,7 @@ use crate::store::disk::owner::Owner;
 use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::records::top_mode::top_attr;
 use crate::store::removal::kept_directories::{ACLS, KEEP_DIRECTORIES, acls_in};
+use crate::store::tenants::tenant_limits::TenantLimits;
 
 const TENANT_ATTRIBUTES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIES];
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::directory_settings::{Directory, TenantPart};
-use super::tenant_limits::TenantLimits;
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::format::layout;
@@ -20,6 +19,7 @@ use crate::percent::{decode, encode};
 use crate::scope::{Generation, Scope};
 use crate::store::index::{NodeId, ROOT};
 use crate::store::root::root_file::{read_root_file, write_root_file};
+use crate::store::tenants::tenant_limits::TenantLimits;
 use crate::store::{Store, StoreRoot};
 
 /// The most directories below the tenants. Clients wait while a stand-in makes them.

@@ -9,7 +9,7 @@ use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::random::Random;
 use crate::scope::Mode;
-use crate::store::namespace::tenant_limits::TenantLimits;
+use crate::store::tenants::tenant_limits::TenantLimits;
 
 /// A name, as a letter and a length.
 type Name = (&'static str, usize);

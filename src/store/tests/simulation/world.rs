@@ -17,7 +17,7 @@ use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, Tena
 use crate::error::Kind;
 use crate::ledger::Pending;
 use crate::random::Random;
-use crate::store::namespace::tenant_limits::TenantLimits;
+use crate::store::tenants::tenant_limits::TenantLimits;
 use crate::store::tests::{attach, open_pending, packs, tenant};
 use crate::store::{Staged, Store};
 

@@ -13,22 +13,23 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use super::Tenants;
 use super::tenant_limits::TenantLimits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{DEFAULT_TENANT, Epoch, RecordKind, Tenant};
 use crate::os::{Dir, EntryType, Timespec};
 use crate::scope::{Generation, Scope};
+use crate::store::Event;
 use crate::store::epoch::fence::Fence;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Directory, NodeId, ROOT};
 use crate::store::records::top_mode::{set_top_mode, top_attr};
 use crate::store::root::store_root::older_than_the_data;
-use crate::store::{Event, Store};
 
 pub use crate::store::records::lookup::unknown;
 
-impl Store {
+impl Tenants {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries
     /// are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {
@@ -72,7 +73,7 @@ impl Store {
         let attr = top_attr(&top)?;
         let limits = TenantLimits::read(&top, tenant)?;
         if limits.ttl_seconds.is_some() {
-            self.lifetimes().ttls().note_tenant();
+            self.lifetimes.ttls().note_tenant();
         }
         let mut index = self.index.lock();
         let number = index.next_tenant_number();
@@ -118,7 +119,7 @@ impl Store {
     /// The epoch of the latest removal of a tenant that is applied or pending, and whether one is pending.
     fn known_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
         let (applied, pending) =
-            (self.root.storage.applied().epoch_of(tenant), self.removing().scopes().epoch_of(tenant));
+            (self.root.storage.applied().epoch_of(tenant), self.removing.scopes().epoch_of(tenant));
         (pending.unwrap_or(applied).max(applied), pending.is_some())
     }
 
@@ -131,9 +132,9 @@ impl Store {
         let older = top.entries()?.into_iter().filter(|e| e.kind == EntryType::Dir);
         let mut older = older.filter_map(|e| layout::parse_epoch(&e.name)).filter(|found| *found < epoch);
         older.try_for_each(|found| {
-            self.removing().reuse_epoch_dir(top, tenant, found, epoch, &AtomicU64::new(0))
+            self.removing.reuse_epoch_dir(top, tenant, found, epoch, &AtomicU64::new(0))
         })?;
-        self.removing().reuse_trashed_dir(top, tenant, epoch, &AtomicU64::new(0))
+        self.removing.reuse_trashed_dir(top, tenant, epoch, &AtomicU64::new(0))
     }
 
     /// Checks a tenant's epoch directories against the current `epoch`. A newer one fails the start. Older
@@ -149,16 +150,16 @@ impl Store {
             }
             if found < epoch && !is_pending {
                 log::info!("deleting data/t/{tenant}/{found}: it predates the applied removal {epoch}");
-                self.removing().take_epoch(top, tenant, found, Generation(epoch.0), &AtomicU64::new(0))?;
+                self.removing.take_epoch(top, tenant, found, Generation(epoch.0), &AtomicU64::new(0))?;
             }
         }
         Ok(())
     }
 
     /// Makes a tenant, with its directory's mode and owner. A failure removes the directories again.
-    pub fn make_tenant(&self, name: &[u8], mode: u32, uid: u32, gid: u32) -> Result<NodeId> {
+    pub(crate) fn make_tenant(&self, name: &[u8], mode: u32, uid: u32, gid: u32) -> Result<NodeId> {
         let tenant = Tenant::new(name)?;
-        let _names = self.removing().lock_tenants();
+        let _names = self.removing.lock_tenants();
         if self.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
@@ -182,11 +183,11 @@ impl Store {
     }
 
     /// Removes an empty tenant.
-    pub fn remove_tenant(&self, name: &[u8]) -> Result<()> {
+    pub(crate) fn remove_tenant(&self, name: &[u8]) -> Result<()> {
         if name == DEFAULT_TENANT.as_bytes() {
             return Err(Error::new(Kind::NotPermitted, "the tenant `default` always exists"));
         }
-        let _names = self.removing().lock_tenants();
+        let _names = self.removing.lock_tenants();
         let (node, tenant_epoch) = {
             let index = self.index.lock();
             let node = index.child(ROOT, name).ok_or_else(|| Error::new(Kind::NotFound, "no such tenant"))?;
@@ -221,7 +222,7 @@ impl Store {
         self.errors.end_errors(&Scope::Tenant(tenant.clone()));
         self.errors.end_misfits(Some(tenant));
         self.sizing.tenant_removed(*number);
-        self.evicting().forget_tenant(*number);
+        self.evicting.forget_tenant(*number);
     }
 
     /// Deletes a tenant, whose fence the caller holds, from the disk and the index. `node` is its directory.
@@ -229,7 +230,7 @@ impl Store {
         if !self.index.lock().is_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
         }
-        self.records().flush_evictions()?;
+        self.records.flush_evictions()?;
         self.drop_tenant_dirs(tenant_epoch)?;
         let mut index = self.index.lock();
         index.mark_tenant_removed(tenant_epoch.number);

@@ -1,25 +1,25 @@
 //! Changes the store's quota and a tenant's limits, and refuses limits that the store could not honor.
 
+use super::Tenants;
 use crate::config::{DiskAmount, TenantEviction};
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os;
-use crate::store::Store;
 use crate::store::quotas::usage::fits_reserves;
 
 pub use crate::store::records::tenant_limits::TenantLimits;
 
-impl Store {
+impl Tenants {
     /// Changes a tenant's limits, durably. Refuses a new quota below the tenant's pinned bytes, and a reserve
     /// above the tenant's quota or above what the other tenants' reserves leave of the store's quota.
-    pub fn change_tenant_limits(
+    pub(crate) fn change_tenant_limits(
         &self,
         tenant: &Tenant,
         change: impl FnOnce(&mut TenantLimits),
     ) -> Result<()> {
-        let _reserves = self.removing().lock_tenants();
-        let tenant_epoch = self.records().tenant_epoch(tenant)?;
-        let old = self.tenant_limits(tenant)?;
+        let _reserves = self.removing.lock_tenants();
+        let tenant_epoch = self.records.tenant_epoch(tenant)?;
+        let old = self.tree.tenant_limits(tenant)?;
         let mut limits = old;
         change(&mut limits);
         limits.reserve_bytes = limits.reserve_bytes.filter(|n| *n > 0);
@@ -27,7 +27,7 @@ impl Store {
         self.check_tenant_limits(tenant, limits)?;
         if limits.evict == TenantEviction::Never {
             // An evicted value that is still in its legacy bucket would come back at a start, beyond the quota.
-            self.records().flush_evictions()?;
+            self.records.flush_evictions()?;
         }
         // On a full disk, retry with the spare blocks: lowering a quota is a way to free space, so it must work
         // there.
@@ -47,16 +47,16 @@ impl Store {
             self.sizing.quota_changed(Some(tenant_epoch.number));
         }
         if limits.ttl_seconds != old.ttl_seconds {
-            self.lifetimes().ttls().note_tenant();
-            self.lifetimes().ttls().start_round();
+            self.lifetimes.ttls().note_tenant();
+            self.lifetimes.ttls().start_round();
         }
-        self.quotas().wake_keeper();
+        self.quotas.wake_keeper();
         Ok(())
     }
 
     /// Refuses limits that do not fit what the tenant holds, or what the other tenants' reserves leave.
-    pub(super) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
-        let number = self.records().tenant_epoch(tenant)?.number;
+    pub(in crate::store) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
+        let number = self.records.tenant_epoch(tenant)?.number;
         let index = self.index.lock();
         let entry = &index.tenants[number as usize];
         let (old, pinned) = (TenantLimits::of(entry), entry.pinned_bytes);
@@ -66,20 +66,20 @@ impl Store {
         limits.check_change(tenant, &old, pinned, used)?;
         if limits.guaranteed_bytes() > old.guaranteed_bytes() {
             let reserved = others.saturating_add(limits.guaranteed_bytes());
-            fits_reserves(self.quotas().quota_bytes(), reserved)?;
+            fits_reserves(self.quotas.quota_bytes(), reserved)?;
         }
         Ok(())
     }
 
     /// Sets the store's quota until the store is next opened. Refuses a quota below the reserved or the
     /// pinned bytes.
-    pub fn set_quota_bytes(&self, bytes: u64) -> Result<()> {
+    pub(crate) fn set_quota_bytes(&self, bytes: u64) -> Result<()> {
         self.set_quota(DiskAmount::Bytes(bytes))
     }
 
-    /// Like [`Store::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
+    /// Like [`Tenants::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
     pub(crate) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
-        let _reserves = self.removing().lock_tenants();
-        self.quotas().set_quota(quota)
+        let _reserves = self.removing.lock_tenants();
+        self.quotas.set_quota(quota)
     }
 }

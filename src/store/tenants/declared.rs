@@ -28,6 +28,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use super::Tenants;
 use super::misfits::Misfits;
 use super::tenant_limits::TenantLimits;
 use crate::config::{Declaration, DeclaredSettings, TenantEviction, TenantsFile, format_size};
@@ -41,7 +42,7 @@ use crate::store::quotas::usage::fits_reserves;
 use crate::store::records::top_mode::top_attr;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::About;
-use crate::store::{NodeId, Owner, Store};
+use crate::store::{NodeId, Owner};
 use crate::sync::Mutex;
 
 /// What the file last declared of each tenant.
@@ -169,12 +170,12 @@ fn check_reserves(
     Ok(())
 }
 
-impl Store {
+impl Tenants {
     /// Refuses a file that would create a tenant whose reserve does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;
         let reserved = self.index.lock().reserves_but(None);
-        check_reserves(file, &changes, reserved, self.quotas().quota_bytes())
+        check_reserves(file, &changes, reserved, self.quotas.quota_bytes())
     }
 
     /// Whether applying the file would change any tenant.
@@ -224,7 +225,7 @@ impl Store {
     }
 
     /// Makes a tenant for a mkdir. What the file declares of it takes precedence over `owner`.
-    pub(super) fn make_tenant_as_declared(&self, name: &[u8], owner: Owner) -> Result<NodeId> {
+    pub(in crate::store) fn make_tenant_as_declared(&self, name: &[u8], owner: Owner) -> Result<NodeId> {
         let Owner { mode, uid, gid } = owner;
         let tenant = Tenant::new(name)?;
         let Some(declared) = self.declared.lock().get(&tenant).copied() else {
@@ -235,11 +236,11 @@ impl Store {
         let declared = self.declared.lock().get(&tenant).copied().unwrap_or(declared);
         let wanted = TenantSettings { uid, gid, mode, ..TenantSettings::default() }.with(&declared);
         let node = self.make_tenant(name, wanted.mode, wanted.uid, wanted.gid)?;
-        let set = self.set_keeps_directories(node, wanted.keeps_directories);
+        let set = self.attributes.set_keeps_directories(node, wanted.keeps_directories);
         if let Err(e) = set.and_then(|()| self.set_first_limits(&tenant, wanted.limits)) {
             return self.remove_tenant(name).and(Err(e));
         }
-        if self.tenant_limits(&tenant)? != wanted.limits {
+        if self.tree.tenant_limits(&tenant)? != wanted.limits {
             self.report_misfit(&tenant, wanted.limits, "its declaration in");
             self.mark_as_waiting(&tenant, Some(&declared));
             misfits.push_back((tenant, declared));
@@ -261,7 +262,7 @@ impl Store {
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
         self.errors.end_misfits(None);
         for Declaration { tenant, settings, limits_line, .. } in &file.tenants {
-            let Ok(stored) = self.tenant_limits(tenant) else { continue };
+            let Ok(stored) = self.tree.tenant_limits(tenant) else { continue };
             let wanted = stored.with(settings);
             if wanted == stored {
                 continue;
@@ -291,7 +292,7 @@ impl Store {
     /// Reserves that shrink come first, and make room for those that grow.
     fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<Change<'a>>> {
         let change = |declared: &'a Declaration| {
-            let exists = self.tenant_node(&declared.tenant).is_ok();
+            let exists = self.tree.tenant_node(&declared.tenant).is_ok();
             Ok(Change {
                 declared,
                 stored: exists.then(|| self.tenant_settings(&declared.tenant)).transpose()?,
@@ -303,10 +304,9 @@ impl Store {
     }
 
     fn tenant_settings(&self, tenant: &Tenant) -> Result<TenantSettings> {
-        let stored =
-            self.records().tenant_epoch(tenant)?.top.with(|top| TenantSettings::read(top, tenant))?;
+        let stored = self.records.tenant_epoch(tenant)?.top.with(|top| TenantSettings::read(top, tenant))?;
         // After a failed write, the disk can have other limits than those in force.
-        Ok(TenantSettings { limits: self.tenant_limits(tenant)?, ..stored })
+        Ok(TenantSettings { limits: self.tree.tenant_limits(tenant)?, ..stored })
     }
 
     fn set_up_directory(&self, change: &mut Change<'_>, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
@@ -329,16 +329,17 @@ impl Store {
         new: TenantSettings,
         touched: &dyn Fn(&Tenant, bool),
     ) -> Result<()> {
-        let (node, old) = (self.tenant_node(tenant)?, self.tenant_settings(tenant)?);
+        let (node, old) = (self.tree.tenant_node(tenant)?, self.tenant_settings(tenant)?);
         if (new.uid, new.gid, new.mode) != (old.uid, old.gid, old.mode) {
             let (uid, gid, mode) = (Some(new.uid), Some(new.gid), Some(new.mode));
-            let set =
-                self.set_attr(node, &SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep });
+            let set = self
+                .attributes
+                .set_attr(node, &SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep });
             touched(tenant, false);
             set?;
         }
         if new.keeps_directories != old.keeps_directories {
-            self.set_keeps_directories(node, new.keeps_directories)?;
+            self.attributes.set_keeps_directories(node, new.keeps_directories)?;
         }
         Ok(())
     }
@@ -349,7 +350,7 @@ impl Store {
         if change.stored.is_none() {
             return self.set_first_limits(tenant, wanted);
         }
-        let (used_bytes, ..) = self.usage(Some(tenant));
+        let (used_bytes, ..) = self.quotas.usage(Some(tenant));
         match self.set_limits(tenant, wanted) {
             Err(e) if e.kind() == Kind::Invalid => Ok(()),
             set => set.inspect(|()| {
@@ -362,7 +363,7 @@ impl Store {
     }
 
     /// Sets the limits of a new tenant. If they do not fit, it gets those that need no reserve.
-    pub(super) fn set_first_limits(&self, tenant: &Tenant, wanted: TenantLimits) -> Result<()> {
+    pub(in crate::store) fn set_first_limits(&self, tenant: &Tenant, wanted: TenantLimits) -> Result<()> {
         match self.set_limits(tenant, wanted) {
             Err(e) if e.kind() == Kind::Invalid => self.set_limits(
                 tenant,
@@ -373,7 +374,7 @@ impl Store {
     }
 
     fn set_limits(&self, tenant: &Tenant, new: TenantLimits) -> Result<()> {
-        if new == self.tenant_limits(tenant)? {
+        if new == self.tree.tenant_limits(tenant)? {
             return Ok(());
         }
         self.change_tenant_limits(tenant, |limits| *limits = new)
@@ -382,7 +383,7 @@ impl Store {
     fn undo_change(&self, change: &Change<'_>, touched: &dyn Fn(&Tenant, bool)) {
         let tenant = change.tenant();
         let undone = match change.stored {
-            None if self.tenant_node(tenant).is_err() => Ok(()),
+            None if self.tree.tenant_node(tenant).is_err() => Ok(()),
             None => self.remove_tenant(tenant.as_str().as_bytes()).map(|()| touched(tenant, true)),
             Some(old) => self.set_directory(tenant, old, touched).and(self.set_limits(tenant, old.limits)),
         };

@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::Tenants;
 use crate::config::DeclaredSettings;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
-use crate::store::Store;
 
 const WAITING_XATTR: &str = "user.fencefs.waiting";
 /// The most misfits that one round of the keeper tries.
@@ -24,21 +24,28 @@ fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
     xxh3_64(format!("{limits:?}").as_bytes()).to_le_bytes()
 }
 
-impl Store {
+impl Tenants {
     /// Returns whether a mount or a reload has left these limits waiting.
-    pub(super) fn is_marked_as_waiting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> bool {
-        let mark = self.tenant_node(tenant).and_then(|top| self.tenant_attribute(top, WAITING_XATTR));
+    pub(in crate::store) fn is_marked_as_waiting(
+        &self,
+        tenant: &Tenant,
+        declared: &DeclaredSettings,
+    ) -> bool {
+        let mark = self
+            .tree
+            .tenant_node(tenant)
+            .and_then(|top| self.attributes.tenant_attribute(top, WAITING_XATTR));
         mark.ok().flatten().is_some_and(|mark| mark == hash_of_limits(declared))
     }
 
     /// Notes on the disk which limits wait, if any. After a failure, only a reload applies them after a crash.
-    pub(super) fn mark_as_waiting(&self, tenant: &Tenant, declared: Option<&DeclaredSettings>) {
+    pub(in crate::store) fn mark_as_waiting(&self, tenant: &Tenant, declared: Option<&DeclaredSettings>) {
         let wanted = declared.map(|declared| hash_of_limits(declared).to_vec());
-        let marked = self.tenant_node(tenant).and_then(|top| {
-            if self.tenant_attribute(top, WAITING_XATTR)? == wanted {
+        let marked = self.tree.tenant_node(tenant).and_then(|top| {
+            if self.attributes.tenant_attribute(top, WAITING_XATTR)? == wanted {
                 return Ok(());
             }
-            self.set_tenant_attribute(top, WAITING_XATTR, wanted.as_deref())
+            self.attributes.set_tenant_attribute(top, WAITING_XATTR, wanted.as_deref())
         });
         if let Err(e) = marked {
             log::info!("cannot note whether the declared limits of tenant {tenant} wait: {e}");
@@ -64,7 +71,7 @@ impl Store {
 
     fn apply_if_fitting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> Result<()> {
         // This check needs no lock that a removal may hold.
-        self.check_tenant_limits(tenant, self.tenant_limits(tenant)?.with(declared))?;
+        self.check_tenant_limits(tenant, self.tree.tenant_limits(tenant)?.with(declared))?;
         self.change_tenant_limits(tenant, |limits| *limits = limits.with(declared))
     }
 }

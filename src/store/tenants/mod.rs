@@ -1,0 +1,82 @@
+//! `Tenants` makes and deletes tenants, and sets their limits. It owns what the tenants file declares, and the limits
+//! that wait for room.
+//!
+//! It may call `AttributeWriter`, `KeyTree`, `Removing` and the rooms below them.
+
+pub(crate) mod declared;
+pub mod lives;
+pub(super) mod misfits;
+pub mod tenant_limits;
+
+use std::sync::Arc;
+
+use crate::store::attributes::AttributeWriter;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::eviction::Evicting;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::report::sizing::Sizing;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::tree::KeyTree;
+use crate::sync::Mutex;
+use declared::Declared;
+use misfits::Misfits;
+
+/// Makes and deletes tenants, and sets their limits.
+pub(crate) struct Tenants {
+    declared: Declared,
+    misfits: Mutex<Misfits>,
+    attributes: Arc<AttributeWriter>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    evicting: Arc<Evicting>,
+    lifetimes: Arc<Lifetimes>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    events: Arc<Events>,
+    errors: Arc<Errors>,
+    sizing: Arc<Sizing>,
+    root: Arc<StoreRoot>,
+}
+
+tables!(Tenants { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, disk, index, errors, sizing, root });
+
+impl Tenants {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        lifetimes: &Arc<Lifetimes>,
+        evicting: &Arc<Evicting>,
+        removing: &Arc<Removing>,
+        tree: &Arc<KeyTree>,
+        attributes: &Arc<AttributeWriter>,
+    ) -> Self {
+        Tenants {
+            declared: Declared::default(),
+            misfits: Mutex::default(),
+            attributes: Arc::clone(attributes),
+            tree: Arc::clone(tree),
+            removing: Arc::clone(removing),
+            evicting: Arc::clone(evicting),
+            lifetimes: Arc::clone(lifetimes),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            events: Arc::clone(&base.events),
+            errors: Arc::clone(&base.errors),
+            sizing: Arc::clone(&base.sizing),
+            root: Arc::clone(&base.root),
+        }
+    }
+}
