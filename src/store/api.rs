@@ -9,7 +9,7 @@ use crate::config::{DiskAmount, StoreSettings};
 use crate::error::{Error, Result};
 use crate::key::{Key, RecordKind, Tenant};
 use crate::ledger::{Pending, StorageFile};
-use crate::os::{Attr, Timespec, XattrMode};
+use crate::os::{Attr, RenameHow, Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
 use crate::store::attributes::AttributeWriter;
 use crate::store::attributes::change::SetAttr;
@@ -30,6 +30,7 @@ use crate::store::index::open_nodes::OpenGuard;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
+use crate::store::namespace::Namespace;
 use crate::store::open_writes::Writes;
 use crate::store::quotas::Quotas;
 use crate::store::quotas::size::MountSizes;
@@ -59,6 +60,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) namespace: Arc<Namespace>,
     pub(super) tenants: Arc<Tenants>,
     pub(super) writer: Arc<ValueWriter>,
     pub(super) watch: Arc<WriteWatch>,
@@ -91,7 +93,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -179,7 +181,11 @@ impl Store {
             &tree,
             &attributes,
         ));
+        let namespace = Arc::new(Namespace::new(
+            &base, &records, &quotas, &meter, &evicting, &hits, &mover, &writer, &tenants,
+        ));
         let store = Arc::new(Store {
+            namespace,
             tenants,
             writer,
             watch,
@@ -283,6 +289,10 @@ impl Store {
 
     pub(crate) fn tenants(&self) -> &Arc<Tenants> {
         &self.tenants
+    }
+
+    pub(crate) fn namespace(&self) -> &Arc<Namespace> {
+        &self.namespace
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -541,13 +551,6 @@ impl Store {
     /// Returns whether a linked value has expired. Lookups miss such a value until the keeper deletes it.
     pub fn has_expired(&self, id: NodeId) -> bool {
         self.lifetimes().has_expired(id)
-    }
-
-    /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again. Fails
-    /// while the disk has failed, since the name may then belong to a value that is only hidden.
-    pub fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        self.disk.health().require_working()?;
-        self.evicting().give_way(parent, name)
     }
 
     /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own
@@ -1083,5 +1086,60 @@ impl Store {
     /// pinned bytes.
     pub fn set_quota_bytes(&self, bytes: u64) -> Result<()> {
         self.tenants.set_quota_bytes(bytes)
+    }
+
+    /// Makes a directory below a tenant.
+    pub fn make_dir(self: &Arc<Self>, parent: NodeId, name: &[u8], owner: Owner) -> Result<NodeId> {
+        self.namespace.make_dir(parent, name, owner)
+    }
+
+    /// Removes an empty directory.
+    pub fn remove_dir(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.namespace.remove_dir(parent, name)
+    }
+
+    /// Makes a symbolic link.
+    pub fn make_symlink(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        target: &[u8],
+        owner: Owner,
+    ) -> Result<NodeId> {
+        self.namespace.make_symlink(parent, name, target, owner)
+    }
+
+    /// Removes a value or symlink.
+    pub fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.namespace.unlink(parent, name)
+    }
+
+    /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again. Fails
+    /// while the disk has failed, since the name may then belong to a value that is only hidden.
+    pub fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.namespace.give_way(parent, name)
+    }
+
+    /// Renames a linked node within its tenant; a directory moves with its contents. `from` and `to` are each
+    /// a directory and a name. Returns the node that was atomically replaced, if any.
+    pub fn rename(
+        &self,
+        from: (NodeId, &[u8]),
+        to: (NodeId, &[u8]),
+        how: RenameHow,
+    ) -> Result<Option<NodeId>> {
+        self.namespace.rename(from, to, how)
+    }
+
+    /// [`Store::rename`] for a client. The eviction order treats the rename as that client's publication of
+    /// the new key.
+    pub fn rename_by(
+        &self,
+        from: (NodeId, &[u8]),
+        to: (NodeId, &[u8]),
+        how: RenameHow,
+        opener: Option<Opener>,
+    ) -> Result<Option<NodeId>> {
+        self.namespace.rename_by(from, to, how, opener)
     }
 }

@@ -19,6 +19,7 @@ use crate::store::hits::client_threads::ClientThread;
 use crate::store::hits::counting::NewName;
 use crate::store::index::check::Guard;
 use crate::store::moving::backlog::Backlog;
+use crate::store::namespace::rename::Rename;
 use crate::store::open_writes::{CutOff, StagedState};
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
@@ -531,5 +532,31 @@ impl Store {
 
     pub(crate) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
         self.tenants.set_quota(quota)
+    }
+
+    pub(super) fn rename_dir(&self, rename: &Rename<'_>) -> Result<Option<NodeId>> {
+        self.namespace.rename_dir(rename)
+    }
+
+    pub(super) fn exchange_dir(&self, rename: &Rename<'_>, other: NodeId) -> Result<()> {
+        self.namespace.exchange_dir(rename, other)
+    }
+
+    pub(crate) fn note_value_created(&self, tid: u32) {
+        self.namespace.note_value_created(tid)
+    }
+
+    pub(crate) fn make_dir_for(
+        self: &Arc<Self>,
+        tid: u32,
+        parent: NodeId,
+        name: &[u8],
+        owner: Owner,
+    ) -> Result<NodeId> {
+        self.namespace.make_dir_for(tid, parent, name, owner)
+    }
+
+    pub(crate) fn make_implied(&self, parent: NodeId, name: &[u8]) -> Result<NodeId> {
+        self.namespace.make_implied(parent, name)
     }
 }

@@ -8,6 +8,7 @@ pub(super) mod backlog;
 pub(super) mod copy;
 mod directory_records;
 mod migrate;
+pub(super) mod noted_rename;
 mod relocation;
 
 use std::sync::Arc;

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::RecordMover;
+use super::noted_rename::NotedRename;
 use crate::at_once::may_block;
 use crate::error::Result;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
@@ -16,7 +17,6 @@ use crate::store::disk::directory_rename::has_epoch_dir;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::epoch::relocation::Plan;
 use crate::store::index::NOWHERE;
-use crate::store::namespace::noted_rename::NotedRename;
 use crate::store::record_file::RecordPath;
 use crate::store::removal::ownership::EpochDir;
 use crate::store::threads::turn::Turn;

@@ -1,10 +1,76 @@
-//! Names, directories and tenants, on the disk and in the index.
+//! `Namespace` makes, renames and deletes directories and the names of keys. It owns no state.
+//!
+//! It may call `Tenants`, `ValueWriter`, `RecordMover` and the rooms below them.
 
 mod directories;
-mod directory_settings;
 pub mod names;
-pub(super) mod noted_rename;
 pub(super) mod on_demand;
-pub(super) mod outline;
-mod rename;
-pub(super) mod stand_in;
+pub(super) mod rename;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::eviction::Evicting;
+use crate::store::hits::HitCounter;
+use crate::store::index::check::Checked;
+use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::report::sizing::Sizing;
+use crate::store::root::run_state::RunState;
+use crate::store::tenants::Tenants;
+use crate::store::writing::ValueWriter;
+
+/// Makes, renames and deletes names.
+pub(crate) struct Namespace {
+    tenants: Arc<Tenants>,
+    writer: Arc<ValueWriter>,
+    mover: Arc<RecordMover>,
+    hits: Arc<HitCounter>,
+    evicting: Arc<Evicting>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    sizing: Arc<Sizing>,
+    run_state: Arc<RunState>,
+    counters: Arc<SharedCounters>,
+}
+
+impl Namespace {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        evicting: &Arc<Evicting>,
+        hits: &Arc<HitCounter>,
+        mover: &Arc<RecordMover>,
+        writer: &Arc<ValueWriter>,
+        tenants: &Arc<Tenants>,
+    ) -> Self {
+        Namespace {
+            tenants: Arc::clone(tenants),
+            writer: Arc::clone(writer),
+            mover: Arc::clone(mover),
+            hits: Arc::clone(hits),
+            evicting: Arc::clone(evicting),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            sizing: Arc::clone(&base.sizing),
+            run_state: Arc::clone(&base.run_state),
+            counters: Arc::clone(&base.counters),
+        }
+    }
+}

@@ -22,7 +22,7 @@ use crate::store::disk::checksum::read_sum;
 use crate::store::disk::record_attribute::record_of;
 use crate::store::disk::trash;
 use crate::store::disk::trash::Trashed;
-use crate::store::namespace::noted_rename::NotedRename;
+use crate::store::moving::noted_rename::NotedRename;
 use crate::store::record_file;
 use crate::store::record_file::{Validation, is_obstacle};
 use crate::store::removal::ownership::{EpochDir, Visitor};

@@ -6,9 +6,11 @@
 pub(in crate::store) mod access;
 mod change_back;
 mod directories;
+mod directory_settings;
 mod epochs;
 mod files;
 mod origin;
+pub(super) mod outline;
 mod stored;
 
 use std::path::Path;

@@ -4,11 +4,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::access::User;
+use super::directory_settings::Directory;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
-use crate::store::namespace::directory_settings::Directory;
 
 /// The most records that are written for one tenant's directories: those of an outline, and as many new ones.
 const MOST_RECORDS: usize = 2 * limits::KEPT_DIRECTORIES;

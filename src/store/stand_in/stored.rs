@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::directory_settings::Directory;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
 use crate::format::record::Record;
@@ -17,7 +18,6 @@ use crate::store::Store;
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::index::{NodeId, ROOT};
 use crate::store::lifetimes::retention::until_of;
-use crate::store::namespace::directory_settings::Directory;
 
 impl Store {
     /// Makes a directory that this stand-in lacks, if the store has its record.

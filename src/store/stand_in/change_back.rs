@@ -5,11 +5,11 @@
 use std::sync::Arc;
 
 use super::directories::carry_directories;
+use super::outline::Outline;
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::Store;
 use crate::store::disk::superseded;
-use crate::store::namespace::outline::Outline;
 use crate::store::root::root_file::read_root_file;
 
 impl Store {

@@ -6,6 +6,8 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
+use super::directory_settings::Directory;
+use super::outline::Outline;
 use crate::config::TenantEviction;
 use crate::error::{Error, Result};
 use crate::format::layout;
@@ -14,8 +16,6 @@ use crate::os::{self, XattrMode};
 use crate::scope::Generation;
 use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
-use crate::store::namespace::directory_settings::Directory;
-use crate::store::namespace::outline::Outline;
 
 /// The attribute of a stand-in's directory that has its first key and settings, as JSON.
 const ORIGIN: &str = "user.fencefs.origin";
