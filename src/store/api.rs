@@ -18,6 +18,7 @@ use crate::store::counting::shared::HasCounters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
 use crate::store::disk::owner::Owner;
+use crate::store::disk_check::DiskCheck;
 use crate::store::editing::ValueEditor;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
@@ -60,6 +61,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) disk_check: Arc<DiskCheck>,
     pub(super) namespace: Arc<Namespace>,
     pub(super) tenants: Arc<Tenants>,
     pub(super) writer: Arc<ValueWriter>,
@@ -93,7 +95,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -184,7 +186,9 @@ impl Store {
         let namespace = Arc::new(Namespace::new(
             &base, &records, &quotas, &meter, &evicting, &hits, &mover, &writer, &tenants,
         ));
+        let disk_check = Arc::new(DiskCheck::new(&base, &records, &capacity, &removing, &tree, &attributes));
         let store = Arc::new(Store {
+            disk_check,
             namespace,
             tenants,
             writer,
@@ -293,6 +297,10 @@ impl Store {
 
     pub(crate) fn namespace(&self) -> &Arc<Namespace> {
         &self.namespace
+    }
+
+    pub(crate) fn disk_check(&self) -> &Arc<DiskCheck> {
+        &self.disk_check
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {

@@ -11,6 +11,7 @@ use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, Tenant};
 use crate::os::{Attr, Handles, Timespec, XattrMode};
 use crate::store::disk::checksum::{StreamingChecksum, Summed};
+use crate::store::disk::health::DiskStatus;
 use crate::store::disk::owner::Owner;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
@@ -558,5 +559,45 @@ impl Store {
 
     pub(crate) fn make_implied(&self, parent: NodeId, name: &[u8]) -> Result<NodeId> {
         self.namespace.make_implied(parent, name)
+    }
+
+    pub(super) fn is_ahead_of_clock(&self) -> bool {
+        self.disk_check.is_ahead_of_clock()
+    }
+
+    pub(super) fn follow_clock(&self) -> Result<()> {
+        self.disk_check.follow_clock()
+    }
+
+    pub(super) fn start_disk_check(self: &Arc<Self>) -> Result<()> {
+        self.disk_check.start_disk_check()
+    }
+
+    pub(super) fn check_disk(&self, syncs: bool) {
+        self.disk_check.check_disk(syncs)
+    }
+
+    pub(crate) fn await_probe(&self) -> bool {
+        self.disk_check.await_probe()
+    }
+
+    pub(crate) fn require_parts(&self) -> Result<()> {
+        self.disk_check.require_parts()
+    }
+
+    pub(super) fn drop_damaged_values(&self) -> Result<()> {
+        self.disk_check.drop_damaged_values()
+    }
+
+    pub(crate) fn disk_status(&self) -> DiskStatus {
+        self.disk_check.disk_status()
+    }
+
+    pub(crate) fn note_disk_error(&self, error: &Error) {
+        self.disk_check.note_disk_error(error)
+    }
+
+    pub(crate) fn disk_errors(&self) -> Vec<(i32, u64)> {
+        self.disk_check.disk_errors()
     }
 }

@@ -11,23 +11,24 @@
 
 use std::fs::File;
 
+use super::DiskCheck;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::os::{self, Timespec};
+use crate::store::NodeId;
 use crate::store::index::NodeState;
-use crate::store::{NodeId, Store};
 
-impl Store {
-    /// Returns whether [`Store::follow_clock`] has work to do.
-    pub(super) fn is_ahead_of_clock(&self) -> bool {
-        self.root.notes_syncs && self.horizon.is_ahead() && !self.is_disk_failed()
+impl DiskCheck {
+    /// Returns whether [`DiskCheck::follow_clock`] has work to do.
+    pub(in crate::store) fn is_ahead_of_clock(&self) -> bool {
+        self.root.notes_syncs && self.horizon.is_ahead() && !self.disk.is_disk_failed()
     }
 
     /// Moves the horizon back to the present. It opens every value, while requests are served.
-    pub(super) fn follow_clock(&self) -> Result<()> {
+    pub(in crate::store) fn follow_clock(&self) -> Result<()> {
         self.horizon.move_back(|now| {
             for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
-                if self.removing().is_stopping() {
+                if self.removing.is_stopping() {
                     return Err(Error::new(Kind::Busy, "the store is being closed"));
                 }
                 self.disk.health().note_checked();
@@ -42,10 +43,10 @@ impl Store {
     }
 
     fn flag_if_born_after(&self, id: NodeId, now: Timespec) -> Result<()> {
-        if self.records().is_attached(id) || self.is_hidden(id) {
+        if self.records.is_attached(id) || self.tree.is_hidden(id) {
             return Ok(());
         }
-        self.change_value(id, "a directory has no value", |file: &File, record| {
+        self.attributes.change_value(id, "a directory has no value", |file: &File, record| {
             let born = os::born(file)?;
             if record.synced || born < now || !self.horizon.covers_time(born) {
                 return Ok(());

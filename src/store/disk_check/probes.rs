@@ -31,13 +31,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::DiskCheck;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
+use crate::store::Event;
 use crate::store::disk::health::{DiskStatus, probe};
 use crate::store::index::{Node, NodeId, NodeState};
 use crate::store::threads::worker::start_thread;
-use crate::store::{Event, Store};
 
 const PROBE_POLL: Duration = Duration::from_millis(50);
 
@@ -45,39 +46,41 @@ fn is_value(node: &Node) -> bool {
     node.state == NodeState::Linked && node.dir.is_none()
 }
 
-impl Store {
+impl DiskCheck {
     /// Starts the thread that checks the disk periodically, and after an error.
     pub(in crate::store) fn start_disk_check(self: &Arc<Self>) -> Result<()> {
         self.disk.health().note_checked();
-        let (store, signal) = (Arc::downgrade(self), Arc::clone(self.disk.health().signal()));
+        let disk_check = Arc::downgrade(self);
+        let signal = Arc::clone(self.disk.health().signal());
         let run = move || {
             let (mut pause, mut sync_due) =
                 (limits::DISK_PROBE_INTERVAL, Instant::now() + limits::SYNC_INTERVAL);
             let mut failed_checks = 0_u64;
             while signal.wait(pause) {
-                let Some(store) = store.upgrade() else { return };
-                let health = store.disk.health();
+                let Some(disk_check) = disk_check.upgrade() else { return };
+                let health = disk_check.disk.health();
                 let is_sync_due = Instant::now() >= sync_due;
                 if is_sync_due {
                     sync_due = Instant::now() + limits::SYNC_INTERVAL;
                 }
-                store.check_disk(health.take_check_request() || is_sync_due && store.horizon.is_behind());
-                if store.is_ahead_of_clock()
-                    && let Err(e) = store.follow_clock()
+                disk_check
+                    .check_disk(health.take_check_request() || is_sync_due && disk_check.horizon.is_behind());
+                if disk_check.is_ahead_of_clock()
+                    && let Err(e) = disk_check.follow_clock()
                 {
                     log::info!("the clock was set back, and each put is synced until the next attempt: {e}");
                 }
                 failed_checks = if health.is_failed() { failed_checks + 1 } else { 0 };
                 // An error that has passed by the second check is not worth emptying the kernel's cache.
                 if failed_checks == 2 {
-                    store.invalidate_values();
+                    disk_check.invalidate_values();
                 }
                 pause = if health.is_failed() {
                     limits::FAILED_DISK_INTERVAL
                 } else {
                     limits::DISK_PROBE_INTERVAL
                 };
-                drop(store);
+                drop(disk_check);
                 signal.rest(limits::DISK_CHECK_REST);
             }
         };
@@ -143,7 +146,7 @@ impl Store {
     /// An error of the disk is left for the probe to find.
     fn require_part(&self, name: &str) -> Result<()> {
         let Ok(None) = self.root.dir.stat(name) else { return Ok(()) };
-        let store = self.path().display();
+        let store = self.root.path.display();
         let why = format!("{store}/{name} was deleted (for a new store, empty {store} and mount or reload)");
         Err(Error::new(Kind::Corrupt, why))
     }
@@ -164,7 +167,7 @@ impl Store {
         let lost_values = || self.disk.health().status().lost_values;
         let (before, mut outcome) = (lost_values(), Ok(()));
         for id in self.index.nodes_where(is_value) {
-            if self.removing().is_stopping() {
+            if self.removing.is_stopping() {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }
             self.disk.health().require_working()?;
@@ -181,7 +184,7 @@ impl Store {
     }
 
     /// Deletes the values whose own file has had a write error.
-    pub(super) fn drop_damaged_values(&self) -> Result<()> {
+    pub(in crate::store) fn drop_damaged_values(&self) -> Result<()> {
         let health = self.disk.health();
         let drop_one = |value| self.drop_if_lost(NodeId(value)).map(|()| health.forget_damaged(value));
         health.damaged().into_iter().map(drop_one).fold(Ok(()), Result::and)
@@ -189,7 +192,7 @@ impl Store {
 
     /// The status is public, so the error names no key.
     fn drop_if_lost(&self, id: NodeId) -> Result<()> {
-        self.records().drop_if_lost(id).map_err(|e| {
+        self.records.drop_if_lost(id).map_err(|e| {
             log::warn!("cannot check a value after a write error: {e}");
             Error::new(e.kind(), e.os_message().unwrap_or_else(|| e.errno_name().to_owned()))
         })
@@ -198,17 +201,17 @@ impl Store {
     /// A stand-in reports its missing drive as the disk's failure.
     pub(crate) fn disk_status(&self) -> DiskStatus {
         let status = self.disk.health().status();
-        let failure = self.missing_drive().map(|drive| drive.failure()).or(status.failure);
+        let failure = self.disk.missing_drive().map(|drive| drive.failure()).or(status.failure);
         DiskStatus { failure, ..status }
     }
 
     /// Reports a request that failed with an error of the disk, and has the disk checked unless it is merely full.
     pub(crate) fn note_disk_error(&self, error: &Error) {
         if error.is_filesystem_quota() {
-            self.capacity().note_filesystem_quota();
+            self.capacity.note_filesystem_quota();
         }
         let is_failure = !error.is_full_disk() && error.kind() != Kind::Corrupt;
-        if self.errors.count_request_error(error.errno()) && !self.is_disk_failed() {
+        if self.errors.count_request_error(error.errno()) && !self.disk.is_disk_failed() {
             log::error!(
                 "{error} (more errors of this kind are not logged until a minute passes without one)"
             );
@@ -225,7 +228,10 @@ impl Store {
     /// Sets `last_error`. The status is public, so `cause` names no key. The store's path is in the mount table too.
     fn note_disk_cause(&self, cause: &str, is_failure: bool) {
         let advice = if is_failure { " (the kernel's log says more)" } else { "" };
-        self.errors.note_error(format!("the disk of the store {}: {cause}{advice}", self.path().display()));
+        self.errors.note_error(format!(
+            "the disk of the store {}: {cause}{advice}",
+            self.root.path.as_path().display()
+        ));
     }
 
     /// The number of requests that failed with an error of the disk, by errno.

@@ -1,0 +1,62 @@
+//! `DiskCheck` probes and syncs the disk, follows a clock that was set back, and drops the values that a disk error
+//! has damaged. It owns the thread that does so.
+//!
+//! It may call `AttributeWriter`, `KeyTree`, `Removing` and the rooms below them.
+
+mod clock_step;
+mod probes;
+
+use std::sync::Arc;
+
+use crate::store::attributes::AttributeWriter;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::index::check::Checked;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::space::Capacity;
+use crate::store::tree::KeyTree;
+
+/// Checks the store's disk, and acts on its errors.
+pub(crate) struct DiskCheck {
+    attributes: Arc<AttributeWriter>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    capacity: Arc<Capacity>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    events: Arc<Events>,
+    errors: Arc<Errors>,
+    root: Arc<StoreRoot>,
+}
+
+impl DiskCheck {
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        capacity: &Arc<Capacity>,
+        removing: &Arc<Removing>,
+        tree: &Arc<KeyTree>,
+        attributes: &Arc<AttributeWriter>,
+    ) -> Self {
+        DiskCheck {
+            attributes: Arc::clone(attributes),
+            tree: Arc::clone(tree),
+            removing: Arc::clone(removing),
+            capacity: Arc::clone(capacity),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            events: Arc::clone(&base.events),
+            errors: Arc::clone(&base.errors),
+            root: Arc::clone(&base.root),
+        }
+    }
+}
