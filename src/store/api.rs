@@ -50,6 +50,7 @@ use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::store::space::growth::Allocation;
+use crate::store::stand_in::StandInState;
 use crate::store::survivors::Survivors;
 use crate::store::tenants::Tenants;
 use crate::store::tree::KeyTree;
@@ -61,6 +62,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) stand_in_state: Arc<StandInState>,
     pub(super) disk_check: Arc<DiskCheck>,
     pub(super) namespace: Arc<Namespace>,
     pub(super) tenants: Arc<Tenants>,
@@ -95,7 +97,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -187,7 +189,22 @@ impl Store {
             &base, &records, &quotas, &meter, &evicting, &hits, &mover, &writer, &tenants,
         ));
         let disk_check = Arc::new(DiskCheck::new(&base, &records, &capacity, &removing, &tree, &attributes));
+        let stand_in_state = Arc::new(StandInState::new(
+            &base,
+            &records,
+            &quotas,
+            &lifetimes,
+            &removing,
+            &tree,
+            &reader,
+            &attributes,
+            &writer,
+            &tenants,
+            &namespace,
+            &disk_check,
+        ));
         let store = Arc::new(Store {
+            stand_in_state,
             disk_check,
             namespace,
             tenants,
@@ -301,6 +318,10 @@ impl Store {
 
     pub(crate) fn disk_check(&self) -> &Arc<DiskCheck> {
         &self.disk_check
+    }
+
+    pub(crate) fn stand_in_state(&self) -> &Arc<StandInState> {
+        &self.stand_in_state
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {

@@ -8,11 +8,15 @@ use std::time::Duration;
 use crate::config::{DeclaredSettings, DiskAmount, TenantsFile};
 use crate::error::{Error, Result};
 use crate::format::record::Record;
-use crate::key::{Digest, Epoch, Key, Tenant};
+use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
+use crate::ledger::{Applied, Baseline, LedgerSummary};
+use crate::os::access::Credentials;
 use crate::os::{Attr, Handles, Timespec, XattrMode};
+use crate::scope::Generation;
 use crate::store::disk::checksum::{StreamingChecksum, Summed};
 use crate::store::disk::health::DiskStatus;
 use crate::store::disk::owner::Owner;
+use crate::store::disk::superseded::{KeysByTenant, OpeningStore};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
 use crate::store::evict::node_id::NodeId;
@@ -28,6 +32,10 @@ use crate::store::refused_loans::LoanRefusal;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
 use crate::store::space::growth::Allocation;
+use crate::store::stand_in::access::User;
+use crate::store::stand_in::directories::Alike;
+use crate::store::stand_in::directory_settings::Directory;
+use crate::store::stand_in::outline::Outline;
 use crate::store::tenants::tenant_limits::TenantLimits;
 use crate::store::threads::turn::Turn;
 use crate::store::tree::entry_name::EntryName;
@@ -599,5 +607,147 @@ impl Store {
 
     pub(crate) fn disk_errors(&self) -> Vec<(i32, u64)> {
         self.disk_check.disk_errors()
+    }
+
+    pub(crate) fn child_even_if_hidden(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
+        self.stand_in_state.child_even_if_hidden(parent, name)
+    }
+
+    pub(crate) fn may_search(&self, user: &User, dir: NodeId) -> bool {
+        self.stand_in_state.may_search(user, dir)
+    }
+
+    pub(super) fn may_create(&self, user: &User, dir: NodeId) -> bool {
+        self.stand_in_state.may_create(user, dir)
+    }
+
+    pub(crate) fn change_back(self: &Arc<Self>, stand_in: Option<&Store>, last: &Outline) -> Result<()> {
+        self.stand_in_state.change_back(stand_in.map(|it| &*it.stand_in_state), last)
+    }
+
+    pub(super) fn describe(
+        &self,
+        id: NodeId,
+        last: Option<&Directory>,
+        reads_disk: bool,
+    ) -> Result<Directory> {
+        self.stand_in_state.describe(id, last, reads_disk)
+    }
+
+    pub(super) fn make_described(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        directory: &Directory,
+    ) -> Result<NodeId> {
+        self.stand_in_state.make_described(parent, name, directory)
+    }
+
+    pub(super) fn configure(&self, id: NodeId, directory: &Directory) -> Result<()> {
+        self.stand_in_state.configure(id, directory)
+    }
+
+    pub(super) fn configure_permissions(&self, id: NodeId, directory: &Directory) -> Result<()> {
+        self.stand_in_state.configure_permissions(id, directory)
+    }
+
+    pub(super) fn configure_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
+        self.stand_in_state.configure_limits(id, limits)
+    }
+
+    pub(crate) fn raise_epochs(
+        &self,
+        removed: &Applied,
+        baseline: &Baseline,
+        heard: Generation,
+    ) -> Result<()> {
+        self.stand_in_state.raise_epochs(removed, baseline, heard)
+    }
+
+    pub(super) fn evict_unlisted(&self, opening: &OpeningStore) -> Result<()> {
+        self.stand_in_state.evict_unlisted(opening)
+    }
+
+    pub(super) fn drop_superseded(&self, written: &KeysByTenant) -> Result<()> {
+        self.stand_in_state.drop_superseded(written)
+    }
+
+    pub(super) fn carry_files(self: &Arc<Self>, stand_in: &Store, written: &KeysByTenant, alike: &Alike) {
+        self.stand_in_state.carry_files(&stand_in.stand_in_state, written, alike)
+    }
+
+    pub(super) fn is_unevictable(&self, id: NodeId) -> bool {
+        self.stand_in_state.is_unevictable(id)
+    }
+
+    pub(crate) fn stand_in_while_opening(
+        &self,
+        path: &Path,
+        ledger: &LedgerSummary,
+        has_attached: bool,
+    ) -> Result<()> {
+        self.stand_in_state.stand_in_while_opening(path, ledger, has_attached)
+    }
+
+    pub(crate) fn adopt_tenants(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
+        self.stand_in_state.adopt_tenants(outline, is_new)
+    }
+
+    pub(crate) fn adopt_outline(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
+        self.stand_in_state.adopt_outline(outline, is_new)
+    }
+
+    pub(super) fn note_origin(&self, id: NodeId) -> Result<()> {
+        self.stand_in_state.note_origin(id)
+    }
+
+    pub(super) fn origin(&self, id: NodeId) -> Option<Directory> {
+        self.stand_in_state.origin(id)
+    }
+
+    pub(crate) fn outline(&self, last: &Outline, reads_disk: bool) -> Outline {
+        self.stand_in_state.outline(last, reads_disk)
+    }
+
+    pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
+        self.stand_in_state.save_outline(outline)
+    }
+
+    pub(crate) fn clear_saved_outline(&self) -> Result<()> {
+        self.stand_in_state.clear_saved_outline()
+    }
+
+    pub(super) fn continue_outline(self: &Arc<Self>, last: &Outline, is_blank: bool) {
+        self.stand_in_state.continue_outline(last, is_blank)
+    }
+
+    pub(super) fn node_of_path(&self, path: &str) -> Option<NodeId> {
+        self.stand_in_state.node_of_path(path)
+    }
+
+    pub(super) fn place_of_path(&self, path: &str) -> Option<(NodeId, Vec<u8>)> {
+        self.stand_in_state.place_of_path(path)
+    }
+
+    pub(crate) fn learn_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.stand_in_state.learn_directory(parent, name)
+    }
+
+    pub(crate) fn recall_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.stand_in_state.recall_directory(parent, name)
+    }
+
+    pub(crate) fn protects(
+        &self,
+        dir: NodeId,
+        name: &[u8],
+        kind: RecordKind,
+        who: impl FnOnce() -> Credentials,
+    ) -> bool {
+        self.stand_in_state.protects(dir, name, kind, who)
+    }
+
+    pub(crate) fn supersede_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
+        self.stand_in_state.supersede_name(dir, name)
     }
 }

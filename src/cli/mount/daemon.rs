@@ -88,7 +88,7 @@ pub(super) fn serve(
         limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
         limits.sizes = stand_in::SIZES;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
-    } else if start.last_outline().is_of_another(served.removals().store()) {
+    } else if start.last_outline().is_of_another(served.removals().store().root()) {
         limits.tenants.note_new_store();
     }
     let daemon = Daemon {

@@ -210,7 +210,7 @@ impl<'a> Start<'a> {
     fn follow_stand_in(&mut self, store: &Arc<Store>) -> Result<()> {
         self.take_turn()?;
         let outline = self.last_outline();
-        if outline.is_of_another(store) {
+        if outline.is_of_another(store.root()) {
             self.make_directories_on_use();
         }
         match self.takeover.as_ref().and_then(|_| stand_in::of_supervisor()) {

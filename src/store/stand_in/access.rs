@@ -1,10 +1,10 @@
 //! Judges a user of a stand-in by a store's own permissions.
 
+use super::StandInState;
 use crate::error::Result;
 use crate::os;
 use crate::os::access::{Credentials, Guard, SEARCH, WRITE};
 use crate::os::acl::Acl;
-use crate::store::Store;
 use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::removal::kept_directories::ACCESS_ACL;
 
@@ -24,7 +24,7 @@ impl User {
     }
 }
 
-impl Store {
+impl StandInState {
     /// Like [`Store::child`], but also finds what a pending removal hides. The removal may bring a directory back.
     pub(crate) fn child_even_if_hidden(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         self.index.lock().child(parent, name)
@@ -36,9 +36,9 @@ impl Store {
     }
 
     /// Whether a user may make a name in a directory.
-    pub(super) fn may_create(&self, user: &User, dir: NodeId) -> bool {
+    pub(in crate::store) fn may_create(&self, user: &User, dir: NodeId) -> bool {
         let mut path =
-            std::iter::successors(Some(dir), |id| self.parent(*id).ok()).take_while(|id| *id != ROOT);
+            std::iter::successors(Some(dir), |id| self.tree.parent(*id).ok()).take_while(|id| *id != ROOT);
         // A user's volume may be a bind mount of a directory whose parents are closed to that user.
         let is_in_reach = self.is_owner(user, dir) || path.all(|id| self.grants(user, id, SEARCH));
         user.uid == 0 || is_in_reach && self.grants(user, dir, WRITE)
@@ -58,7 +58,11 @@ impl Store {
     }
 
     fn access_acl(&self, id: NodeId) -> Result<Option<Acl>> {
-        let file = if self.has_acls() && !self.is_implied(id) { self.attribute_file(id)? } else { None };
+        let file = if self.disk.has_acls() && !self.records.is_implied(id) {
+            self.attributes.attribute_file(id)?
+        } else {
+            None
+        };
         let Some(file) = file else { return Ok(None) };
         os::xattr_get(&file, ACCESS_ACL, 1 << 16)?.map(|value| Acl::parse(&value)).transpose()
     }

@@ -4,19 +4,23 @@
 
 use std::sync::Arc;
 
+use super::StandInState;
 use super::directories::carry_directories;
 use super::outline::Outline;
 use crate::error::Result;
 use crate::format::layout;
-use crate::store::Store;
 use crate::store::disk::superseded;
 use crate::store::root::root_file::read_root_file;
 
-impl Store {
+impl StandInState {
     /// Carries a stand-in's state into this store. `last` is the outline of the store that served before it.
     /// If the stand-in is lost, the values that it has superseded are still dropped.
-    pub(crate) fn change_back(self: &Arc<Self>, stand_in: Option<&Store>, last: &Outline) -> Result<()> {
-        let is_replacement = last.is_of_another(self);
+    pub(crate) fn change_back(
+        self: &Arc<Self>,
+        stand_in: Option<&StandInState>,
+        last: &Outline,
+    ) -> Result<()> {
+        let is_replacement = last.is_of_another(&self.root);
         let is_blank = is_replacement && self.is_blank();
         let list = read_root_file(&self.root.dir, layout::SUPERSEDED, "the list of superseded keys")?;
         let written = superseded::keys(list.as_deref().unwrap_or_default());

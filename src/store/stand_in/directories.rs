@@ -3,11 +3,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use super::StandInState;
 use super::access::User;
 use super::directory_settings::Directory;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
 
 /// The most records that are written for one tenant's directories: those of an outline, and as many new ones.
@@ -15,11 +15,11 @@ const MOST_RECORDS: usize = 2 * limits::KEPT_DIRECTORIES;
 
 /// The store's node for each directory of a stand-in whose whole path has the same permissions in both.
 /// What the kernel has allowed there, it would also have allowed in the store.
-pub(super) type Alike = HashMap<NodeId, NodeId>;
+pub(in crate::store) type Alike = HashMap<NodeId, NodeId>;
 
 struct Carrier<'a> {
-    stand_in: &'a Store,
-    store: &'a Arc<Store>,
+    stand_in: &'a StandInState,
+    store: &'a Arc<StandInState>,
     /// The store is on a new drive, and has no settings of its own.
     is_blank: bool,
     alike: Alike,
@@ -28,7 +28,7 @@ struct Carrier<'a> {
 }
 
 /// Gives the store the stand-in's tenants and directories, and the changes to their settings.
-pub(super) fn carry_directories(stand_in: &Store, store: &Arc<Store>, is_blank: bool) -> Alike {
+pub(super) fn carry_directories(stand_in: &StandInState, store: &Arc<StandInState>, is_blank: bool) -> Alike {
     let alike = Alike::from([(ROOT, ROOT)]);
     let mut carrier = Carrier { stand_in, store, is_blank, alike, records_left: 0 };
     if let Err(e) = carrier.carry_settings(ROOT, ROOT) {
@@ -36,7 +36,8 @@ pub(super) fn carry_directories(stand_in: &Store, store: &Arc<Store>, is_blank: 
     }
     for top in stand_in.index.subdirectories(ROOT) {
         if let Err(e) = carrier.carry_tenant(top) {
-            let tenant = stand_in.home_of(top).map(|home| home.tenant.to_string()).unwrap_or_default();
+            let tenant =
+                stand_in.records.tenant_epoch_of(top).map(|home| home.tenant.to_string()).unwrap_or_default();
             log::warn!("tenant {tenant} has lost a directory or a setting of the stand-in: {e}");
         }
     }
@@ -62,11 +63,12 @@ impl Carrier<'_> {
             };
             outcome = outcome.and(self.carry_settings(id, stored));
             outcome = outcome.and(self.note_if_alike(id, stored));
-            if self.store.is_fenced(stored) {
+            if self.store.tree.is_fenced(stored) {
                 return outcome.and(self.keep_through_removal(top, stored));
             }
             for child in self.stand_in.index.subdirectories(id) {
-                let queue = if self.stand_in.is_implied(child) { &mut implied } else { &mut recorded };
+                let queue =
+                    if self.stand_in.records.is_implied(child) { &mut implied } else { &mut recorded };
                 queue.push_back((child, stored));
             }
         }
@@ -79,16 +81,18 @@ impl Carrier<'_> {
 
     /// The store's directory for the stand-in's `id`, in the store's directory `parent`.
     fn find_or_make(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
-        let name = self.stand_in.place(id)?.1;
-        if let Some(stored) = self.store.child(parent, &name).filter(|it| self.store.is_directory(*it)) {
+        let name = self.stand_in.tree.place(id)?.1;
+        if let Some(stored) =
+            self.store.records.child(parent, &name).filter(|it| self.store.records.is_directory(*it))
+        {
             return Ok(stored);
         }
         let directory = self.stand_in.describe(id, None, true)?;
         self.require_permission(id, &directory, parent)?;
-        if self.stand_in.is_implied(id)
+        if self.stand_in.records.is_implied(id)
             && directory.owner() == self.store.describe(parent, None, true)?.owner()
         {
-            return self.store.make_implied(parent, &name);
+            return self.store.namespace.make_implied(parent, &name);
         }
         self.count_record()?;
         self.store.make_described(parent, &name, &directory)
@@ -103,7 +107,7 @@ impl Carrier<'_> {
 
     /// Fails if the store would not have let the maker of the stand-in's directory `id` make it in `parent`.
     fn require_permission(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
-        let above = self.stand_in.parent(id)?;
+        let above = self.stand_in.tree.parent(id)?;
         let attr = self.stand_in.index.lock().dir(above)?.attr;
         let was_made_by_root = attr.uid == 0 && attr.mode & 0o022 == 0;
         let owner = User { uid: directory.owner().uid, groups: vec![directory.owner().gid] };
@@ -122,8 +126,9 @@ impl Carrier<'_> {
         let stored = self.store.describe(stored_id, None, true)?;
         let Some(origin) = self.stand_in.origin(id) else {
             // A stand-in cannot see a directory that has no record, so its owner may have made it anew.
-            let is_made_anew =
-                id != ROOT && self.store.is_implied(stored_id) && !self.stand_in.is_implied(id);
+            let is_made_anew = id != ROOT
+                && self.store.records.is_implied(stored_id)
+                && !self.stand_in.records.is_implied(id);
             let is_owners = now.owner().uid == stored.owner().uid;
             return if is_made_anew && is_owners {
                 self.store.configure_permissions(stored_id, &now)
@@ -135,16 +140,19 @@ impl Carrier<'_> {
             self.store.configure_permissions(stored_id, &now.clone().with_unchecked_directories())?;
         }
         match now.limits() {
-            Some(limits) if Some(limits) != origin.limits() && stored.limits() == origin.limits() => {
-                self.store.change_tenant_limits(&self.store.home_of(stored_id)?.tenant, |it| *it = limits)
-            }
+            Some(limits) if Some(limits) != origin.limits() && stored.limits() == origin.limits() => self
+                .store
+                .tenants
+                .change_tenant_limits(&self.store.records.tenant_epoch_of(stored_id)?.tenant, |it| {
+                    *it = limits
+                }),
             _ => Ok(()),
         }
     }
 
     fn note_if_alike(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
         let own = self.stand_in.describe(id, None, true)?;
-        if self.alike.contains_key(&self.stand_in.parent(id)?)
+        if self.alike.contains_key(&self.stand_in.tree.parent(id)?)
             && own.has_permissions_of(&self.store.describe(stored, None, true)?)
         {
             self.alike.insert(id, stored);
@@ -154,25 +162,25 @@ impl Carrier<'_> {
 
     /// Has a pending removal of a tenant make the stand-in's directories at its end. They may be newer than the request.
     fn keep_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
-        let tenant = self.store.home_of(stored)?.tenant.clone();
+        let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
         while let Some(id) = pending.pop_front() {
             let directory = self.stand_in.describe(id, None, true)?;
-            let is_topmost = self.stand_in.parent(id)? == top;
+            let is_topmost = self.stand_in.tree.parent(id)? == top;
             if is_topmost && self.require_permission(id, &directory, stored).is_err() {
                 continue;
             }
             pending.extend(self.stand_in.index.subdirectories(id));
             // A program's working directory may have no record. The many that are made on demand come after it.
-            if self.stand_in.is_implied(id) && self.records_left <= limits::KEPT_DIRECTORIES {
+            if self.stand_in.records.is_implied(id) && self.records_left <= limits::KEPT_DIRECTORIES {
                 continue;
             }
             self.count_record()?;
-            if self.stand_in.has_acls() {
-                self.store.note_acls();
+            if self.stand_in.disk.has_acls() {
+                self.store.disk.note_acls();
             }
-            let kept = self.stand_in.removing().copy_of_directory(id)?;
-            self.store.removing().keep_directory(&tenant, kept);
+            let kept = self.stand_in.removing.copy_of_directory(id)?;
+            self.store.removing.keep_directory(&tenant, kept);
         }
         Ok(())
     }

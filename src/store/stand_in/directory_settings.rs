@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::StandInState;
 use crate::config::TenantEviction;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::RecordKind;
 use crate::os::{self, Dir, SetTime, XattrMode};
-use crate::store::Store;
 use crate::store::attributes::change::SetAttr;
 use crate::store::disk::owner::Owner;
 use crate::store::index::{DirAttr, NodeId, ROOT};
@@ -112,7 +112,7 @@ fn tenant_attributes(top: &Dir) -> Result<Attributes> {
     Ok(attributes)
 }
 
-impl Store {
+impl StandInState {
     /// The settings of a directory. Without `reads_disk`, or if a read fails, its attributes come from `last`.
     pub(in crate::store) fn describe(
         &self,
@@ -124,11 +124,11 @@ impl Store {
         if id == ROOT {
             return Ok(directory);
         }
-        if self.is_tenant_dir(id) {
-            let home = self.home_of(id)?;
+        if self.records.is_tenant_dir(id) {
+            let home = self.records.tenant_epoch_of(id)?;
             directory.tenant =
-                Some(TenantPart::new(home.epoch.to_string(), self.tenant_limits(&home.tenant)?));
-        } else if !self.has_acls() {
+                Some(TenantPart::new(home.epoch.to_string(), self.tree.tenant_limits(&home.tenant)?));
+        } else if !self.disk.has_acls() {
             return Ok(directory);
         }
         match (reads_disk.then(|| self.read_attributes(id)), last) {
@@ -144,12 +144,12 @@ impl Store {
     }
 
     fn read_attributes(&self, id: NodeId) -> Result<Attributes> {
-        let home = self.home_of(id)?;
-        if self.is_tenant_dir(id) {
+        let home = self.records.tenant_epoch_of(id)?;
+        if self.records.is_tenant_dir(id) {
             return home.top.with(tenant_attributes);
         }
         let key = self.index.lock().key_of(id.slot())?;
-        let acls = self.removing().acls_of(&home, &key)?;
+        let acls = self.removing.acls_of(&home, &key)?;
         Ok(acls.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect())
     }
 
@@ -161,15 +161,15 @@ impl Store {
         directory: &Directory,
     ) -> Result<NodeId> {
         if parent == ROOT {
-            let id = self.make_dir(parent, name, directory.owner())?;
+            let id = self.namespace.make_dir(parent, name, directory.owner())?;
             return self.configure(id, directory).map(|()| id);
         }
-        if self.child(parent, name).is_some() {
+        if self.records.child(parent, name).is_some() {
             return Err(Error::new(Kind::Exists, "the name is taken"));
         }
-        let mut staged = self.stage(parent, name, RecordKind::Directory, directory.owner())?;
+        let mut staged = self.writer.stage(parent, name, RecordKind::Directory, directory.owner())?;
         self.write_acls(staged.file(), &directory.attributes)?;
-        self.publish(&mut staged, false)?;
+        self.writer.publish(&mut staged, false)?;
         Ok(staged.node())
     }
 
@@ -183,7 +183,7 @@ impl Store {
         let now = self.describe(id, None, true)?;
         if now.owner() != directory.owner() {
             let keep = SetTime::Keep;
-            self.set_attr(
+            self.attributes.set_attr(
                 id,
                 &SetAttr { mode: Some(mode), uid: Some(uid), gid: Some(gid), atime: keep, mtime: keep },
             )?;
@@ -193,14 +193,18 @@ impl Store {
         }
         if now.is_tenant() {
             for name in TENANT_ATTRIBUTES {
-                self.set_tenant_attribute(id, name, directory.attributes.get(name).map(Vec::as_slice))?;
+                self.attributes.set_tenant_attribute(
+                    id,
+                    name,
+                    directory.attributes.get(name).map(Vec::as_slice),
+                )?;
             }
             return Ok(());
         }
         if id == ROOT {
             return Err(Error::new(Kind::Invalid, "it can have no ACL"));
         }
-        self.change_attributes(id, |file| {
+        self.attributes.change_attributes(id, |file| {
             for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
                 os::xattr_remove(file, name)?;
             }
@@ -209,9 +213,9 @@ impl Store {
     }
 
     pub(in crate::store) fn configure_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
-        let tenant = &self.home_of(id)?.tenant;
-        self.set_first_limits(tenant, limits)?;
-        if self.tenant_limits(tenant)? != limits {
+        let tenant = &self.records.tenant_epoch_of(id)?.tenant;
+        self.tenants.set_first_limits(tenant, limits)?;
+        if self.tree.tenant_limits(tenant)? != limits {
             log::warn!(
                 "tenant {tenant} gets no reserve and can be evicted, since the drive has no room for its reserve"
             );
@@ -221,7 +225,7 @@ impl Store {
 
     fn write_acls(&self, record: &File, acls: &Attributes) -> Result<()> {
         for (name, acl) in acls {
-            self.note_acls();
+            self.disk.note_acls();
             os::xattr_set(record, name, acl, XattrMode::Set)?;
         }
         Ok(())

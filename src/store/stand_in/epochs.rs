@@ -3,18 +3,19 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::StandInState;
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::{self, Applied, Baseline, Ledger, LedgerSummary, LocalLedger};
 use crate::os::Dir;
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::removal::deleted_tenants::BaselineOwner;
-use crate::store::{Removal, Store, StoreRoot};
+use crate::store::{Removal, StoreRoot};
 
 /// How often a ledger is read that another process may be writing.
 const LEDGER_LOOKS: usize = 3;
 
-impl Store {
+impl StandInState {
     /// Carries out in this stand-in the removals that it has not seen. They take its values, and leave its directories.
     /// It has already been told of every removal up to the generation `heard`.
     pub(crate) fn raise_epochs(
@@ -25,27 +26,27 @@ impl Store {
     ) -> Result<()> {
         let mut removals = removed.scopes();
         // A higher baseline may stand for a removal that is no longer listed.
-        let own = self.storage().baseline();
-        for tenant in self.tenant_names() {
+        let own = self.root.storage().baseline();
+        for tenant in self.records.tenant_names() {
             let generation = baseline.of(&tenant);
             if generation > own.of(&tenant).max(heard) {
                 removals.push((Scope::Tenant(tenant), generation));
             }
         }
         for (scope, generation) in removals {
-            if self.storage().is_over(&scope, generation)
-                || self.records().tenant_epochs_in(&scope).is_empty()
+            if self.root.storage().is_over(&scope, generation)
+                || self.records.tenant_epochs_in(&scope).is_empty()
             {
                 continue;
             }
             let removal = Removal { scope, generation, mode: Mode::Physical };
-            self.accept_removal(&removal);
-            self.remove(&removal)?;
-            self.open_scope(&removal.scope, generation)?;
+            self.removing.accept_removal(&removal);
+            self.removing.remove(&removal)?;
+            self.removing.open_scope(&removal.scope, generation)?;
         }
-        self.storage().mark_all(removed)?;
-        self.storage().raise_baseline(baseline)?;
-        self.drop_deleted_tenants(BaselineOwner::Another)
+        self.root.storage().mark_all(removed)?;
+        self.root.storage().raise_baseline(baseline)?;
+        self.removing.drop_deleted_tenants(BaselineOwner::Another)
     }
 }
 

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 
+use super::StandInState;
 use super::directories::Alike;
 use crate::error::{Error, Kind, Result};
 use crate::format::record;
 use crate::key::{Key, Tenant};
 use crate::os::{self, SetTime, XattrMode};
-use crate::store::Store;
 use crate::store::disk::owner::Owner;
 use crate::store::disk::superseded::{KeysByTenant, OpeningStore};
 use crate::store::disk::user_attributes::READABLE_XATTR;
@@ -20,21 +20,21 @@ use crate::store::metering::verdict::STAND_IN_FILE_BYTES;
 /// The most files that are carried. The tenants that have written share this equally.
 const MOST_FILES: usize = 1024;
 
-impl Store {
+impl StandInState {
     /// Evicts the files that this stand-in got without the drive, since nobody has checked their names against the store.
-    pub(super) fn evict_unlisted(&self, opening: &OpeningStore) -> Result<()> {
+    pub(in crate::store) fn evict_unlisted(&self, opening: &OpeningStore) -> Result<()> {
         for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
-            let identity = self.identity(id)?;
+            let identity = self.tree.identity(id)?;
             if !opening.is_listed(&identity.tenant, &identity.key) {
-                let (dir, name) = self.place(id)?;
-                self.unlink(dir, &name)?;
+                let (dir, name) = self.tree.place(id)?;
+                self.namespace.unlink(dir, &name)?;
             }
         }
         Ok(())
     }
 
     /// Evicts the stored values of the keys that a stand-in has written or unlinked.
-    pub(super) fn drop_superseded(&self, written: &KeysByTenant) -> Result<()> {
+    pub(in crate::store) fn drop_superseded(&self, written: &KeysByTenant) -> Result<()> {
         let mut has_dropped = false;
         for (tenant, keys) in written {
             for id in keys.iter().filter_map(|key| self.value_of(tenant, key)) {
@@ -44,16 +44,21 @@ impl Store {
                     );
                     continue;
                 }
-                let (dir, name) = self.place(id)?;
-                self.unlink(dir, &name)?;
+                let (dir, name) = self.tree.place(id)?;
+                self.namespace.unlink(dir, &name)?;
                 has_dropped = true;
             }
         }
-        if has_dropped { self.sync_names() } else { Ok(()) }
+        if has_dropped { self.horizon.sync_names() } else { Ok(()) }
     }
 
     /// Puts the stand-in's files that were `written` during a scan.
-    pub(super) fn carry_files(self: &Arc<Self>, stand_in: &Store, written: &KeysByTenant, alike: &Alike) {
+    pub(in crate::store) fn carry_files(
+        self: &Arc<Self>,
+        stand_in: &StandInState,
+        written: &KeysByTenant,
+        alike: &Alike,
+    ) {
         let share = MOST_FILES.div_ceil(written.len().max(1));
         for (tenant, keys) in written {
             for id in keys.iter().filter_map(|key| stand_in.value_of(tenant, key)).take(share) {
@@ -70,39 +75,43 @@ impl Store {
     }
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {
-        let (dir, name) = self.place_of_key(tenant, key).ok()?;
-        self.child(dir, &name).filter(|id| !self.is_directory(*id))
+        let (dir, name) = self.tree.place_of_key(tenant, key).ok()?;
+        self.records.child(dir, &name).filter(|id| !self.records.is_directory(*id))
     }
 
-    fn carry_file(self: &Arc<Self>, stand_in: &Store, id: NodeId, alike: &Alike) -> Result<()> {
-        let (parent, name) = stand_in.place(id)?;
+    fn carry_file(self: &Arc<Self>, stand_in: &StandInState, id: NodeId, alike: &Alike) -> Result<()> {
+        let (parent, name) = stand_in.tree.place(id)?;
         let Some(&dir) = alike.get(&parent) else {
             return Err(Error::new(Kind::AccessDenied, "its directory is not the same in the store"));
         };
-        if self.child(dir, &name).is_some() {
+        if self.records.child(dir, &name).is_some() {
             return Err(Error::new(Kind::Exists, "its name is taken in the store"));
         }
-        let value = stand_in.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
+        let value = stand_in.reader.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
         let attr = value.attr;
         // A file with holes can be longer than the stand-in's limit.
         if attr.size_bytes > STAND_IN_FILE_BYTES {
             return Err(too_large());
         }
         let kind = stand_in.index.lock().get(id)?.kind;
-        let mut staged =
-            self.stage(dir, &name, kind, Owner { mode: attr.mode & 0o7777, uid: attr.uid, gid: attr.gid })?;
-        staged.expect_epoch(stand_in.shown_epoch(&*stand_in.home_of(id)?));
+        let mut staged = self.writer.stage(
+            dir,
+            &name,
+            kind,
+            Owner { mode: attr.mode & 0o7777, uid: attr.uid, gid: attr.gid },
+        )?;
+        staged.expect_epoch(stand_in.tree.shown_epoch(&*stand_in.records.tenant_epoch_of(id)?));
         let mut file = &**staged.file();
         file.write_all(&os::read_all(&value.file)?).map_err(|e| Error::os("cannot copy it", e))?;
-        if stand_in.has_acls() {
-            self.note_acls();
+        if stand_in.disk.has_acls() {
+            self.disk.note_acls();
         }
         copy_small_attributes(&value.file, file)?;
         if let Some(seconds) = own_ttl(&value.file)? {
-            self.set_ttl_of(file, Some(seconds))?;
+            self.lifetimes.set_ttl_of(file, Some(seconds))?;
         }
         os::set_times(file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
-        self.publish(&mut staged, false).map(drop)
+        self.writer.publish(&mut staged, false).map(drop)
     }
 }
 

@@ -1,12 +1,15 @@
 //! A store that stands in for one that cannot serve.
 //!
 //! Engines do not start unless they can make directories and write small files of settings. A stand-in keeps those in
-//! memory, and refuses anything as large as a value (`space/verdict.rs`). `control/stand_in.rs` says what else it serves.
+//! memory, and refuses anything as large as a value (`metering/verdict.rs`). `control/stand_in.rs` says what else it serves.
+//!
+//! `StandInState` owns no state. It may call `DiskCheck`, `Namespace`, `Tenants` and the rooms below them, also those of the
+//! other store.
 
 pub(in crate::store) mod access;
 mod change_back;
-mod directories;
-mod directory_settings;
+pub(super) mod directories;
+pub(super) mod directory_settings;
 mod epochs;
 mod files;
 mod origin;
@@ -14,14 +17,83 @@ pub(super) mod outline;
 mod stored;
 
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::error::Result;
 use crate::ledger::LedgerSummary;
 use crate::scope::Generation;
+use crate::store::StoreRoot;
+use crate::store::attributes::AttributeWriter;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
 use crate::store::disk::superseded::OpeningStore;
-use crate::store::{Store, StoreRoot};
+use crate::store::disk_check::DiskCheck;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::namespace::Namespace;
+use crate::store::quotas::Quotas;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::tenants::Tenants;
+use crate::store::tree::KeyTree;
+use crate::store::writing::ValueWriter;
 
-impl Store {
+/// Carries directories, files and epochs between a store and its stand-in.
+pub(crate) struct StandInState {
+    disk_check: Arc<DiskCheck>,
+    namespace: Arc<Namespace>,
+    tenants: Arc<Tenants>,
+    writer: Arc<ValueWriter>,
+    attributes: Arc<AttributeWriter>,
+    reader: Arc<ValueReader>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    lifetimes: Arc<Lifetimes>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    root: Arc<StoreRoot>,
+}
+
+impl StandInState {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        lifetimes: &Arc<Lifetimes>,
+        removing: &Arc<Removing>,
+        tree: &Arc<KeyTree>,
+        reader: &Arc<ValueReader>,
+        attributes: &Arc<AttributeWriter>,
+        writer: &Arc<ValueWriter>,
+        tenants: &Arc<Tenants>,
+        namespace: &Arc<Namespace>,
+        disk_check: &Arc<DiskCheck>,
+    ) -> Self {
+        StandInState {
+            disk_check: Arc::clone(disk_check),
+            namespace: Arc::clone(namespace),
+            tenants: Arc::clone(tenants),
+            writer: Arc::clone(writer),
+            attributes: Arc::clone(attributes),
+            reader: Arc::clone(reader),
+            tree: Arc::clone(tree),
+            removing: Arc::clone(removing),
+            lifetimes: Arc::clone(lifetimes),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            root: Arc::clone(&base.root),
+        }
+    }
+
     /// Makes this store the stand-in for the one at `path`, which another process is opening. That store has
     /// applied or accepted the removals in its `ledger`.
     pub(crate) fn stand_in_while_opening(

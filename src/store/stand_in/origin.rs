@@ -6,6 +6,7 @@
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
+use super::StandInState;
 use super::directory_settings::Directory;
 use super::outline::Outline;
 use crate::config::TenantEviction;
@@ -14,13 +15,12 @@ use crate::format::layout;
 use crate::key::Tenant;
 use crate::os::{self, XattrMode};
 use crate::scope::Generation;
-use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
 
 /// The attribute of a stand-in's directory that has its first key and settings, as JSON.
 const ORIGIN: &str = "user.fencefs.origin";
 
-impl Store {
+impl StandInState {
     /// Gives this stand-in the outline's tenants that it lacks. One that `is_new` also gets the settings of the
     /// directories that every store has.
     pub(crate) fn adopt_tenants(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
@@ -41,7 +41,7 @@ impl Store {
         }
         if is_new {
             self.note_origin(ROOT)?;
-            self.note_origin(self.tenant_node(&Tenant::default_tenant())?)?;
+            self.note_origin(self.tree.tenant_node(&Tenant::default_tenant())?)?;
         }
         Ok(())
     }
@@ -66,14 +66,14 @@ impl Store {
     }
 
     /// Makes a directory's present settings its origin.
-    pub(super) fn note_origin(&self, id: NodeId) -> Result<()> {
+    pub(in crate::store) fn note_origin(&self, id: NodeId) -> Result<()> {
         let origin = (self.key_below_tenant(id)?, self.describe(id, None, true)?);
         let text = serde_json::to_vec(&origin).unwrap_or_default();
         self.with_descriptor(id, |fd| os::xattr_set(fd, ORIGIN, &text, XattrMode::Set))
     }
 
-    pub(super) fn origin(&self, id: NodeId) -> Option<Directory> {
-        if id != ROOT && self.is_implied(id) {
+    pub(in crate::store) fn origin(&self, id: NodeId) -> Option<Directory> {
+        if id != ROOT && self.records.is_implied(id) {
             return None;
         }
         let text = self.with_descriptor(id, |fd| os::xattr_get(fd, ORIGIN, 1 << 16)).ok()??;
@@ -82,7 +82,7 @@ impl Store {
     }
 
     fn key_below_tenant(&self, id: NodeId) -> Result<String> {
-        if id == ROOT || self.is_tenant_dir(id) {
+        if id == ROOT || self.records.is_tenant_dir(id) {
             return Ok(String::new());
         }
         Ok(crate::percent::encode(self.index.lock().key_of(id.slot())?.as_bytes()))
@@ -92,10 +92,10 @@ impl Store {
     fn with_descriptor<T>(&self, id: NodeId, work: impl Fn(BorrowedFd<'_>) -> Result<T>) -> Result<T> {
         if id == ROOT {
             work(self.disk.tenants().as_fd())
-        } else if self.is_tenant_dir(id) {
-            self.home_of(id)?.top.with(|top| work(top.as_fd()))
+        } else if self.records.is_tenant_dir(id) {
+            self.records.tenant_epoch_of(id)?.top.with(|top| work(top.as_fd()))
         } else {
-            work(self.attribute_file(id)?.ok_or_else(Error::no_key)?.as_fd())
+            work(self.attributes.attribute_file(id)?.ok_or_else(Error::no_key)?.as_fd())
         }
     }
 }

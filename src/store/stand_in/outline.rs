@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::StandInState;
 use super::directory_settings::{Directory, TenantPart};
 use crate::config::limits;
 use crate::error::{Kind, Result};
@@ -17,10 +18,10 @@ use crate::ledger::{Applied, Baseline};
 use crate::os::{Dir, EntryType};
 use crate::percent::{decode, encode};
 use crate::scope::{Generation, Scope};
+use crate::store::StoreRoot;
 use crate::store::index::{NodeId, ROOT};
 use crate::store::root::root_file::{read_root_file, write_root_file};
 use crate::store::tenants::tenant_limits::TenantLimits;
-use crate::store::{Store, StoreRoot};
 
 /// The most directories below the tenants. Clients wait while a stand-in makes them.
 const MOST_DIRECTORIES: usize = 4096;
@@ -93,8 +94,8 @@ impl Outline {
     }
 
     /// Whether the outline is of another store than this one, as after a drive's replacement.
-    pub(crate) fn is_of_another(&self, store: &Store) -> bool {
-        !self.is_empty() && self.storage_id != store.root.storage_id().to_string()
+    pub(crate) fn is_of_another(&self, root: &StoreRoot) -> bool {
+        !self.is_empty() && self.storage_id != root.storage_id().to_string()
     }
 
     /// The outline in a JSON text, which the rest of a longer one may follow. It is empty if the text is not whole.
@@ -151,27 +152,28 @@ impl Outline {
     }
 }
 
-impl Store {
+impl StandInState {
     /// The store's outline, with the directories nearest to the top. Implied directories are left out, as after a crash.
     /// Without `reads_disk`, or if a read fails, attributes come from the `last` outline.
     pub(crate) fn outline(&self, last: &Outline, reads_disk: bool) -> Outline {
         let mut outline = Outline { storage_id: self.root.storage_id().to_string(), ..Outline::default() };
-        outline
-            .note_removals(self.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)));
-        outline.note_removals(self.storage().applied().scopes());
-        outline.note_removals(self.storage().removals_before_joining().scopes());
+        outline.note_removals(
+            self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
+        );
+        outline.note_removals(self.root.storage().applied().scopes());
+        outline.note_removals(self.root.storage().removals_before_joining().scopes());
         // The baseline is read last, because it rises before the removals go.
-        outline.note_baseline(&self.storage().baseline());
-        outline.mount_quota = self.quotas().mount_quota().unwrap_or_else(|| last.mount_quota.clone());
+        outline.note_baseline(&self.root.storage().baseline());
+        outline.mount_quota = self.quotas.mount_quota().unwrap_or_else(|| last.mount_quota.clone());
         let mut room = MOST_DIRECTORIES;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);
         while let Some((id, path)) = pending.pop_front() {
             let Ok(directory) = self.describe(id, last.directories.get(&path), reads_disk) else { continue };
             let mut children = if room > 0 { self.index.subdirectories(id) } else { Vec::new() };
-            children.retain(|child| !self.is_implied(*child));
+            children.retain(|child| !self.records.is_implied(*child));
             if id != ROOT
-                && let Ok(home) = self.home_of(id)
+                && let Ok(home) = self.records.tenant_epoch_of(id)
             {
                 let tenants_room = room_by_tenant.entry(home.number).or_insert(limits::KEPT_DIRECTORIES);
                 children.truncate(room.min(*tenants_room));
@@ -187,9 +189,9 @@ impl Store {
     /// Saves the outline in the store. `None` deletes it, for a daemon that will not keep it up to date.
     pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
-        self.require_parts()?;
+        self.disk_check.require_parts()?;
         // A removal may have overtaken the caller. The lock orders this write and `clear_saved_outline`.
-        let _order = self.removing().lock_tenants();
+        let _order = self.removing.lock_tenants();
         match outline.map(|outline| self.without_removed(outline)) {
             Some(outline) => write_root_file(&self.root.dir, layout::OUTLINE, &outline.to_json(), false),
             None => self.root.dir.unlink(layout::OUTLINE).map(drop),
@@ -199,8 +201,8 @@ impl Store {
     /// Takes the directories that removals have deleted out of the saved outline.
     pub(crate) fn clear_saved_outline(&self) -> Result<()> {
         // Wait for a write that began before the removal.
-        drop(self.removing().lock_tenants());
-        let saved = Outline::saved_in(self.path());
+        drop(self.removing.lock_tenants());
+        let saved = Outline::saved_in(self.root.path.as_path());
         if self.without_removed(&saved) == saved {
             return Ok(());
         }
@@ -214,7 +216,7 @@ impl Store {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
             let epoch: u64 =
                 outline.directories.get(&format!("/{name}"))?.tenant.as_ref()?.epoch.parse().ok()?;
-            Some(epoch < self.storage().epoch_of(&Tenant::new(&decode(name.as_bytes())?).ok()?).0)
+            Some(epoch < self.root.storage().epoch_of(&Tenant::new(&decode(name.as_bytes())?).ok()?).0)
         };
         let mut kept = outline.clone();
         kept.directories.retain(|path, _| is_removed(path) != Some(true));
@@ -222,7 +224,7 @@ impl Store {
     }
 
     fn with_paths(&self, parent: &str, children: Vec<NodeId>) -> Vec<(NodeId, String)> {
-        let with_path = |id| Some((id, format!("{parent}/{}", encode(&self.place(id).ok()?.1))));
+        let with_path = |id| Some((id, format!("{parent}/{}", encode(&self.tree.place(id).ok()?.1))));
         children.into_iter().filter_map(with_path).collect()
     }
 
@@ -243,13 +245,13 @@ impl Store {
 
     /// The node that has an outline's path.
     pub(in crate::store) fn node_of_path(&self, path: &str) -> Option<NodeId> {
-        path.split('/').skip(1).try_fold(ROOT, |dir, name| self.child(dir, &decode(name.as_bytes())?))
+        path.split('/').skip(1).try_fold(ROOT, |dir, name| self.records.child(dir, &decode(name.as_bytes())?))
     }
 
     /// The parent and the name of an outline's path, if the parent exists.
     pub(in crate::store) fn place_of_path(&self, path: &str) -> Option<(NodeId, Vec<u8>)> {
         let (above, name) = path.rsplit_once('/')?;
         let parent = self.node_of_path(above)?;
-        self.is_directory(parent).then_some((parent, decode(name.as_bytes())?))
+        self.records.is_directory(parent).then_some((parent, decode(name.as_bytes())?))
     }
 }

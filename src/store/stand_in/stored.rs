@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::StandInState;
 use super::directory_settings::Directory;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
@@ -14,15 +15,14 @@ use crate::format::renamed_directory;
 use crate::key::{Digest, RecordKind, is_temporary_name};
 use crate::os::access::{Credentials, Guard};
 use crate::os::{self, Dir};
-use crate::store::Store;
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::index::{NodeId, ROOT};
 use crate::store::lifetimes::retention::until_of;
 
-impl Store {
+impl StandInState {
     /// Makes a directory that this stand-in lacks, if the store has its record.
     pub(crate) fn learn_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
-        let is_missing = || self.child(parent, name).is_none();
+        let is_missing = || self.records.child(parent, name).is_none();
         let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
         let Some(record) = self.stored_record(parent, name, RecordKind::Directory)? else { return Ok(()) };
         let directory = Directory::of_record(&record)?;
@@ -42,9 +42,9 @@ impl Store {
     /// Makes a missing directory that a program still uses. Without a record, it gets its parent's owner and mode.
     pub(crate) fn recall_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
         self.learn_directory(parent, name)?;
-        match self.child(parent, name) {
+        match self.records.child(parent, name) {
             Some(_) => Ok(()),
-            None => self.make_implied(parent, name).map(drop),
+            None => self.namespace.make_implied(parent, name).map(drop),
         }
     }
 
@@ -71,7 +71,7 @@ impl Store {
             {
                 return Ok(true);
             }
-            let dir = self.governing(dir);
+            let dir = self.tree.governing(dir);
             let attr = self.index.lock().dir(dir)?.attr;
             let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
             Ok(!who().may_take(guard, os::stat(&file)?.uid) || !self.has_stored_permissions(dir)?)
@@ -89,13 +89,13 @@ impl Store {
             return Ok(());
         }
         let key = self.index.lock().key_in(dir, name)?;
-        opening.supersede(&self.home_of(dir)?.tenant, &key)
+        opening.supersede(&self.records.tenant_epoch_of(dir)?.tenant, &key)
     }
 
     /// Whether a directory and those above it are as in the store. Those from a time without the drive may not be.
     fn has_stored_permissions(&self, mut dir: NodeId) -> Result<bool> {
         while dir != ROOT {
-            let (parent, name) = self.place(dir)?;
+            let (parent, name) = self.tree.place(dir)?;
             let stored = match parent {
                 ROOT => self.stored_tenant(dir)?.map(|top| Directory::of_top(&top)),
                 _ => self
@@ -120,7 +120,7 @@ impl Store {
     fn stored_record(&self, dir: NodeId, name: &[u8], kind: RecordKind) -> Result<Option<File>> {
         let Some((epoch, shards)) = self.stored_epoch(dir)? else { return Ok(None) };
         let key = self.index.lock().key_in(dir, name)?;
-        let digest = Digest::of(&self.home_of(dir)?.tenant, key.as_bytes(), kind);
+        let digest = Digest::of(&self.records.tenant_epoch_of(dir)?.tenant, key.as_bytes(), kind);
         epoch.open_file(format!("{}/{digest}", shards.path(digest)), false)
     }
 
@@ -128,7 +128,7 @@ impl Store {
     fn stored_epoch(&self, id: NodeId) -> Result<Option<(Dir, Shards)>> {
         let layout = self.disk.health().opening.get().and_then(|opening| opening.layout.as_ref());
         let Some(((shards, removed), top)) = layout.zip(self.stored_tenant(id)?) else { return Ok(None) };
-        let epoch = removed.epoch_of(&self.home_of(id)?.tenant);
+        let epoch = removed.epoch_of(&self.records.tenant_epoch_of(id)?.tenant);
         Ok(top.open_dir_if_any(epoch.to_string())?.map(|dir| (dir, *shards)))
     }
 
@@ -136,7 +136,7 @@ impl Store {
     fn stored_tenant(&self, id: NodeId) -> Result<Option<Dir>> {
         let Some(opening) = self.disk.health().opening.get().filter(|_| id != ROOT) else { return Ok(None) };
         let tenants = opening.path.join(layout::DATA).join(layout::TENANTS);
-        match Dir::open_root(&tenants.join(self.home_of(id)?.tenant.as_str())) {
+        match Dir::open_root(&tenants.join(self.records.tenant_epoch_of(id)?.tenant.as_str())) {
             Err(e) if e.kind() == Kind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
