@@ -28,6 +28,7 @@ use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
 use crate::store::index::listing::Listing;
 use crate::store::index::open_nodes::OpenGuard;
+use crate::store::lifecycle::opening::open_base;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
@@ -39,7 +40,7 @@ use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::records::open::OpenValue;
 use crate::store::records::tenant_limits::TenantLimits;
-use crate::store::recovery::opening::open_base;
+use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
 use crate::store::removal::deleted_tenants::BaselineOwner;
 use crate::store::removal::remove::{ForgetNames, Removal, ScopeState};
@@ -62,6 +63,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) recovery: Arc<Recovery>,
     pub(super) stand_in_state: Arc<StandInState>,
     pub(super) disk_check: Arc<DiskCheck>,
     pub(super) namespace: Arc<Namespace>,
@@ -97,7 +99,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -203,7 +205,10 @@ impl Store {
             &namespace,
             &disk_check,
         ));
+        let recovery =
+            Arc::new(Recovery::new(&base, &records, &lifetimes, &removing, &mover, &survivors, &tenants));
         let store = Arc::new(Store {
+            recovery,
             stand_in_state,
             disk_check,
             namespace,
@@ -322,6 +327,10 @@ impl Store {
 
     pub(crate) fn stand_in_state(&self) -> &Arc<StandInState> {
         &self.stand_in_state
+    }
+
+    pub(crate) fn recovery(&self) -> &Arc<Recovery> {
+        &self.recovery
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -1170,5 +1179,11 @@ impl Store {
         opener: Option<Opener>,
     ) -> Result<Option<NodeId>> {
         self.namespace.rename_by(from, to, how, opener)
+    }
+
+    /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
+    /// and at each removal. `None` if no directory is attached.
+    pub fn left_alone(&self) -> Option<u64> {
+        self.recovery.left_alone()
     }
 }

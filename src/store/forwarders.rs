@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::config::{DeclaredSettings, DiskAmount, TenantsFile};
 use crate::error::{Error, Result};
+use crate::format::checkpoint::Head;
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::{Applied, Baseline, LedgerSummary};
@@ -23,12 +24,18 @@ use crate::store::evict::node_id::NodeId;
 use crate::store::hits::client_threads::ClientThread;
 use crate::store::hits::counting::NewName;
 use crate::store::index::check::Guard;
+use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::moving::backlog::Backlog;
 use crate::store::namespace::rename::Rename;
 use crate::store::open_writes::{CutOff, StagedState};
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
+use crate::store::recovery::attached_scan::Scanned;
+use crate::store::recovery::bulk_load::Batch;
+use crate::store::recovery::checkpoint::{Mark, Restored};
+use crate::store::recovery::order_file::{SavedOrder, SavedRank};
 use crate::store::refused_loans::LoanRefusal;
+use crate::store::removal::trash::Undeleted;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
 use crate::store::space::growth::Allocation;
@@ -36,6 +43,7 @@ use crate::store::stand_in::access::User;
 use crate::store::stand_in::directories::Alike;
 use crate::store::stand_in::directory_settings::Directory;
 use crate::store::stand_in::outline::Outline;
+use crate::store::survivors::find::Candidates;
 use crate::store::tenants::tenant_limits::TenantLimits;
 use crate::store::threads::turn::Turn;
 use crate::store::tree::entry_name::EntryName;
@@ -749,5 +757,94 @@ impl Store {
 
     pub(crate) fn supersede_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
         self.stand_in_state.supersede_name(dir, name)
+    }
+
+    pub(super) fn scan_attached(
+        &self,
+        saved_rank: &(dyn Fn(Digest) -> SavedRank + Sync),
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<Scanned> {
+        self.recovery.scan_attached(saved_rank, progress)
+    }
+
+    pub(super) fn count_scanned(&self, found: Scanned) -> Result<()> {
+        self.recovery.count_scanned(found)
+    }
+
+    pub(super) fn attached_status(&self) -> Option<AttachedStatus> {
+        self.recovery.attached_status()
+    }
+
+    pub(super) fn fill(&self, batches: Vec<Batch>) -> Result<()> {
+        self.recovery.fill(batches)
+    }
+
+    pub(super) fn restore(
+        &self,
+        stop: Option<u128>,
+        left: &mut Option<u64>,
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Option<Restored> {
+        self.recovery.restore(stop, left, progress)
+    }
+
+    pub(super) fn head(&self, stop: u128) -> Head {
+        self.recovery.head(stop)
+    }
+
+    pub(super) fn write_evidence(&self) -> Result<()> {
+        self.recovery.write_evidence()
+    }
+
+    pub(super) fn read_evidence(&self) {
+        self.recovery.read_evidence()
+    }
+
+    pub(super) fn resume_horizon(&self) -> Result<()> {
+        self.recovery.resume_horizon()
+    }
+
+    pub(super) fn accept_file_length(&self, file: &File) -> Result<()> {
+        self.recovery.accept_file_length(file)
+    }
+
+    pub(super) fn note_clean(&self) -> Result<()> {
+        self.recovery.note_clean()
+    }
+
+    pub(super) fn read_order(&self) -> SavedOrder {
+        self.recovery.read_order()
+    }
+
+    pub(super) fn write_order(&self) -> Result<()> {
+        self.recovery.write_order()
+    }
+
+    pub(super) fn save_order_when_due(self: &Arc<Self>) {
+        self.recovery.save_order_when_due()
+    }
+
+    pub(super) fn join_order_writer(&self) {
+        self.recovery.join_order_writer()
+    }
+
+    pub(super) fn recover(
+        &self,
+        mark: Option<Mark>,
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<(Option<Undeleted>, Candidates)> {
+        self.recovery.recover(mark, progress)
+    }
+
+    pub(crate) fn prepare_hand_over(&self) {
+        self.recovery.prepare_hand_over()
+    }
+
+    pub(crate) fn note_hand_over(&self) {
+        self.recovery.note_hand_over()
+    }
+
+    pub(super) fn write_stop(&self) -> Result<()> {
+        self.recovery.write_stop()
     }
 }

@@ -2,7 +2,6 @@
 
 pub mod import;
 pub(crate) mod ranks;
-mod scan;
 
 pub use super::records::open::OpenValue;
 pub use crate::store::mooncake::attach::AttachedStatus;

@@ -9,12 +9,12 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::Recovery;
 use super::order_file::{NO_RANK, SavedRank};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, Phase};
 use crate::os::{Attr, FileHandle, is_allocated_ahead, memory};
-use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Slot;
 use crate::store::index::load_row::{
@@ -138,9 +138,9 @@ impl Batch {
     }
 }
 
-impl Store {
+impl Recovery {
     /// Links the records of all `batches` into the index.
-    pub(super) fn fill(&self, mut batches: Vec<Batch>) -> Result<()> {
+    pub(in crate::store) fn fill(&self, mut batches: Vec<Batch>) -> Result<()> {
         step!("recover.commit");
         memory::release_free_pages();
         let mut index = self.index.lock();

@@ -2,11 +2,11 @@
 
 use hashbrown::HashMap;
 
+use super::Recovery;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::{Epoch, Tenant};
 use crate::scope::Scope;
-use crate::store::Store;
 use crate::store::epoch::evidence::{self, cut};
 use crate::store::root::root_file::write_root_file;
 
@@ -28,12 +28,12 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
     Some(found)
 }
 
-impl Store {
+impl Recovery {
     /// Saves every tenant's ownership evidence. A start that loads the checkpoint reads no records, so it could not
     /// rebuild the evidence itself.
     pub(in crate::store) fn write_evidence(&self) -> Result<()> {
         let mut bytes = MAGIC.to_vec();
-        for tenant_epoch in self.records().tenant_epochs_in(&Scope::Global) {
+        for tenant_epoch in self.records.tenant_epochs_in(&Scope::Global) {
             let name = tenant_epoch.tenant.as_str().as_bytes();
             bytes.push(name.len() as u8);
             bytes.extend_from_slice(name);
@@ -46,7 +46,7 @@ impl Store {
     /// Loads the ownership evidence of the last stop. Without it, a tenant's next removal must read all its
     /// records.
     pub(in crate::store) fn read_evidence(&self) {
-        let tenant_epochs = self.records().tenant_epochs_in(&Scope::Global);
+        let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
         let Ok(Some(file)) = self.root.dir.open_file(layout::PROVEN, false) else { return };
         let mut bytes = Vec::new();

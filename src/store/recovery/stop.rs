@@ -1,7 +1,7 @@
 //! Saves the index at a clean stop or a hand-over: directory times, the eviction order and the checkpoint.
 //!
 //! Clients wait through a hand-over's stop, so whatever can be done earlier is done while the daemon still serves
-//! ([`Store::prepare_hand_over`]).
+//! ([`Recovery::prepare_hand_over`]).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::checkpoint::{Mark, save_trash_bytes};
-use super::order_file;
 use super::retentions_file::RetainedEntry;
+use super::{Recovery, order_file};
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
     BEING_REMOVED, CheckpointEntry, DirectoryPart, Moment, Sum, TenantPart, encode_entry, encode_head,
@@ -22,7 +22,6 @@ use crate::key::{Digest, RecordKind, Tenant};
 use crate::long_step::{LongStep, Phase};
 use crate::os::{self, Timespec};
 use crate::scope::Scope;
-use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::{Heat, OrderWalk, Slot};
 use crate::store::index::retentions::Retentions;
@@ -62,11 +61,11 @@ struct Encoded {
     keys: usize,
 }
 
-impl Store {
+impl Recovery {
     /// Does the part of a stop that can be done while clients are served. A failure is left for the stop to meet again.
     pub(crate) fn prepare_hand_over(&self) {
         let prepared = self.write_times().and_then(|()| self.write_order());
-        self.run_state.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
+        self.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
         if let Err(e) = prepared.and_then(|()| self.horizon.sync_names()) {
             log::info!("cannot prepare the hand-over: {e}");
         }
@@ -74,14 +73,14 @@ impl Store {
 
     /// Notes that the next daemon will open the store as soon as this one has closed it.
     pub(crate) fn note_hand_over(&self) {
-        self.run_state.hands_over.store(true, Ordering::Relaxed);
+        self.hands_over.store(true, Ordering::Relaxed);
     }
 
     /// Writes the state of a clean stop: unsaved directory times, the eviction order and the checkpoint.
     pub(in crate::store) fn write_stop(&self) -> Result<()> {
         self.write_times()?;
         step!("checkpoint.begin");
-        let live = self.records().tenant_epochs_in(&Scope::Global);
+        let live = self.records.tenant_epochs_in(&Scope::Global);
         // Block new mutations, and wait for those in progress. A fence that a removal has closed blocks them already.
         let held = live.iter().map(|tenant| &tenant.fence).try_for_each(|fence| match fence.hold() {
             Err(_) if fence.closed_towards().is_some() => {
@@ -92,10 +91,10 @@ impl Store {
         });
         // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
         self.horizon.sync_names()?;
-        let hands_over = self.run_state.hands_over.load(Ordering::Relaxed);
-        let with_order = !(hands_over && self.run_state.is_prepared.load(Ordering::Relaxed));
+        let hands_over = self.hands_over.load(Ordering::Relaxed);
+        let with_order = !(hands_over && self.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
-        let edits = self.survivors().list_open_files_at(stop);
+        let edits = self.survivors.list_open_files_at(stop);
         let written = match held {
             Ok(()) => self.write_index(stop, &live, &edits, with_order, hands_over),
             Err(_) => Err(no_checkpoint("a tenant is being changed")),
@@ -153,9 +152,9 @@ impl Store {
 
     fn set_times_on_disk(&self, dir: NodeId, atime: os::SetTime, mtime: os::SetTime) -> Result<()> {
         if !self.index.lock().is_tenant_dir(dir.slot()) {
-            return os::set_times(&self.directory_record(dir)?, atime, mtime);
+            return os::set_times(&self.mover.directory_record(dir)?, atime, mtime);
         }
-        self.records().tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
+        self.records.tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
     }
 
     /// Writes the checkpoint and, in the same pass over the keys, the file `order`. The index stays locked, since no client
@@ -171,7 +170,7 @@ impl Store {
         with_order: bool,
         hands_over: bool,
     ) -> Result<()> {
-        let (head, data) = (self.head(stop), self.records().handle_of(self.disk.data()).to_bytes());
+        let (head, data) = (self.head(stop), self.records.handle_of(self.disk.data()).to_bytes());
         let mut index = self.index.lock();
         let plan = self.plan(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
@@ -217,7 +216,7 @@ impl Store {
                  {e}"
             );
         }
-        if self.lifetimes().has_had_retentions() {
+        if self.lifetimes.has_had_retentions() {
             super::retentions_file::write(&self.root.dir, stop, &retained, !hands_over)?;
         }
         step!("checkpoint.write");
@@ -231,7 +230,7 @@ impl Store {
 
     /// Describes the tenants and numbers the directories. Only the values in `edits` may be open for writing.
     fn plan(&self, index: &Index, live: &[Arc<TenantEpoch>], edits: &HashSet<NodeId>) -> Result<Plan> {
-        if self.records().attached().is_some() {
+        if self.records.attached().is_some() {
             return Err(no_checkpoint("a legacy directory is attached, which other programs may change"));
         }
         if self.run_state.checkpoint_invalid.load(Ordering::Relaxed) {

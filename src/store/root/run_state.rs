@@ -1,13 +1,11 @@
 //! How this run of the store began, and whether its stop may write a checkpoint.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
-use crate::store::threads::chore::Chore;
-use crate::sync::Mutex;
 
 /// The extended attribute of the data directory by which a start detects an unclean stop. It is set while a daemon has
 /// the store open. After an unclean stop, it stays set until every record with a checksum has been verified.
@@ -20,16 +18,6 @@ pub(crate) struct RunState {
     pub(in crate::store) ready_at: OnceLock<Instant>,
     pub(in crate::store) from_checkpoint: AtomicBool,
     pub(in crate::store) checkpoint_invalid: AtomicBool,
-    /// Whether the file `order` was written for the coming hand-over.
-    pub(in crate::store) is_prepared: AtomicBool,
-    /// Whether another daemon opens the store as soon as it is closed.
-    pub(in crate::store) hands_over: AtomicBool,
-    pub(in crate::store) order_writer: Chore,
-    /// Held while the file `order` is written beside the clients.
-    pub(in crate::store) writing_order: Mutex<()>,
-    /// How many key uses the eviction order had counted when the file `order` was last written. If the count is still
-    /// the same, the file need not be rewritten.
-    pub(in crate::store) uses_in_order_file: AtomicU64,
 }
 
 impl RunState {
@@ -43,11 +31,6 @@ impl RunState {
             ready_at: OnceLock::new(),
             from_checkpoint: AtomicBool::new(false),
             checkpoint_invalid: AtomicBool::new(false),
-            is_prepared: AtomicBool::new(false),
-            hands_over: AtomicBool::new(false),
-            writing_order: Mutex::new(()),
-            order_writer: Chore::just_done("fencefs-order"),
-            uses_in_order_file: AtomicU64::new(0),
         })
     }
 

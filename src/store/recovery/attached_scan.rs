@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::Recovery;
+use super::bulk_load::{Batch, ScannedRecord};
+use super::order_file::SavedRank;
 use crate::error::{Kind, Result};
 use crate::format::legacy::Pack;
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::long_step::{LongStep, Phase};
-use crate::store::Store;
 use crate::store::disk::owner::Owner;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::tenant_entry::Usage;
@@ -17,8 +19,6 @@ use crate::store::mooncake::attached::Attached;
 use crate::store::mooncake::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use crate::store::moving::copy::owner_of_copy;
 use crate::store::record_file::{RecordLookup as InStore, RecordPath};
-use crate::store::recovery::bulk_load::{Batch, ScannedRecord};
-use crate::store::recovery::order_file::SavedRank;
 use crate::sync::Mutex;
 
 /// A start logs at most this many rejected entries individually. The rest are only counted.
@@ -48,13 +48,13 @@ impl Scanned {
 }
 
 struct Scan<'a> {
-    store: &'a Store,
+    recovery: &'a Recovery,
     attached: &'a Attached,
     saved_rank: &'a (dyn Fn(Digest) -> SavedRank + Sync),
     found: Mutex<Scanned>,
 }
 
-impl Store {
+impl Recovery {
     /// Scans the attached directory and deletes the files whose keys have a newer record. Runs after the
     /// store's own scan.
     pub(in crate::store) fn scan_attached(
@@ -62,19 +62,19 @@ impl Store {
         saved_rank: &(dyn Fn(Digest) -> SavedRank + Sync),
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Scanned> {
-        let Some(attached) = self.records().attached() else { return Ok(Scanned::default()) };
+        let Some(attached) = self.records.attached() else { return Ok(Scanned::default()) };
         attached.empty_staging()?;
-        let scan = Scan { store: self, attached, saved_rank, found: Mutex::default() };
+        let scan = Scan { recovery: self, attached, saved_rank, found: Mutex::default() };
         let step = LongStep::begin(Phase::ReadingLegacy);
         let count = &mut |count| {
             step.reach(count);
             progress(Phase::ReadingLegacy.name(), count);
         };
-        attached.tree.walk(&self.removing().walkers_at_start(), &|entry| scan.visit(entry), count)?;
+        attached.tree.walk(&self.removing.walkers_at_start(), &|entry| scan.visit(entry), count)?;
         let mut found = scan.found.into_inner();
         for (tenant, key) in std::mem::take(&mut found.stale) {
             step!("attach.retire");
-            self.records().unlink_attached(&tenant, &key)?;
+            self.records.unlink_attached(&tenant, &key)?;
         }
         self.retire_duplicates(attached, &mut found)?;
         attached.tidy_packs(&std::mem::take(&mut found.packed))?;
@@ -99,7 +99,7 @@ impl Store {
                 && attached.tree.open_record(Layout::Canonical, &duplicate.storage_key)?.is_some();
             if canonical {
                 step!("attach.retire");
-                self.records().unlink_found(attached, &duplicate)?.outcome?;
+                self.records.unlink_found(attached, &duplicate)?.outcome?;
             } else if attached.tree.open_record(duplicate.layout, &duplicate.storage_key)?.is_some() {
                 found.duplicates.push(duplicate);
             }
@@ -110,12 +110,12 @@ impl Store {
     /// Counts as usage the scanned files that take disk space but have no node in the index: duplicates, and files of
     /// tenants that are being removed.
     pub(in crate::store) fn count_scanned(&self, found: Scanned) -> Result<()> {
-        let Some(attached) = self.records().attached() else { return Ok(()) };
+        let Some(attached) = self.records.attached() else { return Ok(()) };
         for (number, usage) in found.hidden {
             self.index.lock().count_hidden(number, usage);
         }
         for duplicate in found.duplicates {
-            let tenant_epoch = self.records().tenant_epoch(&duplicate.tenant)?;
+            let tenant_epoch = self.records.tenant_epoch(&duplicate.tenant)?;
             let (bytes, mut index) = (duplicate.attr.blocks * 512, self.index.lock());
             if tenant_epoch.fence.closed_towards().is_some() {
                 index.count_hidden(tenant_epoch.number, Usage { bytes, keys: 0 });
@@ -131,25 +131,25 @@ impl Store {
     /// Returns the tenant's `TenantEpoch`. If the tenant does not exist, creates it with the owner and mode of the
     /// attached directory.
     fn ensure_tenant(&self, attached: &Attached, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
-        match self.records().tenant_epoch(tenant) {
+        match self.records.tenant_epoch(tenant) {
             Err(e) if e.kind() == Kind::UnknownTenant => {}
             known => return known,
         }
         let attr = attached.tree.fsdir().attr()?;
         let Owner { mode, uid, gid } = owner_of_copy(&self.disk, &attr);
-        match self.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid) {
+        match self.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid) {
             // Another scan thread created the tenant first.
             Err(e) if e.kind() == Kind::Exists => {}
             made => drop(made?),
         }
-        self.records().tenant_epoch(tenant)
+        self.records.tenant_epoch(tenant)
     }
 
     /// Returns whether the store has a valid file or symlink record for `key`.
     fn has_value(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<bool> {
         for kind in [RecordKind::File, RecordKind::Symlink] {
             let place = RecordPath::new(tenant_epoch, key.clone(), kind);
-            if matches!(self.records().open_record(tenant_epoch, &place, false)?, InStore::Record(..)) {
+            if matches!(self.records.open_record(tenant_epoch, &place, false)?, InStore::Record(..)) {
                 return Ok(true);
             }
         }
@@ -158,13 +158,13 @@ impl Store {
 
     /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
     /// and at each removal. `None` if no directory is attached.
-    pub fn left_alone(&self) -> Option<u64> {
-        self.records().attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
+    pub(crate) fn left_alone(&self) -> Option<u64> {
+        self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
     }
 
     /// Returns the status of the attached directory, if there is one.
     pub(in crate::store) fn attached_status(&self) -> Option<AttachedStatus> {
-        let attached = self.records().attached()?;
+        let attached = self.records.attached()?;
         let index = self.index.lock();
         let (served, shadows) = (index.attached.served, index.attached.shadows());
         Some(AttachedStatus {
@@ -214,14 +214,14 @@ impl Scan<'_> {
 
     fn record(&self, found: &LegacyFile) -> Result<()> {
         step!("attach.record");
-        let tenant_epoch = self.store.ensure_tenant(self.attached, &found.tenant)?;
+        let tenant_epoch = self.recovery.ensure_tenant(self.attached, &found.tenant)?;
         if tenant_epoch.fence.closed_towards().is_some() {
             let mut scanned = self.found.lock();
             let hidden = scanned.hidden.entry(tenant_epoch.number).or_default();
             *hidden = Usage { bytes: hidden.bytes + found.attr.blocks * 512, keys: hidden.keys + 1 };
             return Ok(());
         }
-        if self.store.has_value(&tenant_epoch, &found.key)? {
+        if self.recovery.has_value(&tenant_epoch, &found.key)? {
             if let Layout::Packed(pack, place) = found.layout {
                 self.found.lock().packed.entry(pack).or_default().insert(place.key_at);
                 return Ok(());

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::checkpoint::{Mark, take_mark};
 use crate::config::{DiskAmount, StoreSettings};
 use crate::error::Result;
 use crate::format::layout;
@@ -18,6 +17,7 @@ use crate::store::mooncake::attach::attach;
 use crate::store::mooncake::attached::Attached;
 use crate::store::open_writes::Writes;
 use crate::store::records::top_mode::top_attr;
+use crate::store::recovery::checkpoint::{Mark, take_mark};
 use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::sizing::Sizing;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::checkpoint::{Mark, take_mark};
 use crate::error::Result;
 use crate::os::memory;
 use crate::store::Store;
+use crate::store::recovery::checkpoint::{Mark, take_mark};
 use crate::store::root::store_root::ABOVE_QUOTA;
 use crate::store::threads::turn::Turn;
 

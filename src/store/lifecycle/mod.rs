@@ -1,0 +1,4 @@
+//! DOC
+
+pub(super) mod opening;
+mod running;
