@@ -94,8 +94,8 @@ use crate::config::{Checksum, CoordinatorWords, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::FSDIR;
-use crate::store::legacy::import::{ImportFinding, ImportOptions, ImportSummary};
-use crate::store::legacy::ranks::Sources;
+use crate::store::importing::copying::{ImportFinding, ImportOptions, ImportSummary};
+use crate::store::importing::ranks::Sources;
 use crate::store::legacy::{TenantMap, TenantRule, Tree};
 
 /// Copy the values of a Mooncake storage directory into a store that is not mounted
@@ -172,7 +172,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     let opened = removals.wait_until_open(update);
     let update = &mut |phase: &str, count, total| shown.update_of(phase, count, total);
     let options = ImportOptions { replace: args.replace };
-    let imported = opened.and_then(|()| sources.import(removals.store(), options, update));
+    let imported = opened.and_then(|()| sources.import(removals.store().importer(), options, update));
     let closed = removals.close();
     drop(shown);
     let summary = imported?;
@@ -258,8 +258,8 @@ fn human(summary: &ImportSummary) -> String {
 mod tests {
     use super::*;
     use crate::key::{Key, Tenant};
+    use crate::store::importing::copying::ImportIssue;
     use crate::store::legacy::Why;
-    use crate::store::legacy::import::ImportIssue;
 
     #[test]
     fn what_was_not_copied_is_told_with_its_reason() {

@@ -24,6 +24,7 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
 use crate::store::eviction::Evicting;
 use crate::store::hits::HitCounter;
+use crate::store::importing::Importer;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
 use crate::store::index::listing::Listing;
@@ -63,6 +64,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) importer: Arc<Importer>,
     pub(super) recovery: Arc<Recovery>,
     pub(super) stand_in_state: Arc<StandInState>,
     pub(super) disk_check: Arc<DiskCheck>,
@@ -99,7 +101,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -207,7 +209,10 @@ impl Store {
         ));
         let recovery =
             Arc::new(Recovery::new(&base, &records, &lifetimes, &removing, &mover, &survivors, &tenants));
+        let importer =
+            Arc::new(Importer::new(&base, &records, &quotas, &removing, &tree, &reader, &writer, &tenants));
         let store = Arc::new(Store {
+            importer,
             recovery,
             stand_in_state,
             disk_check,
@@ -331,6 +336,10 @@ impl Store {
 
     pub(crate) fn recovery(&self) -> &Arc<Recovery> {
         &self.recovery
+    }
+
+    pub(crate) fn importer(&self) -> &Arc<Importer> {
+        &self.importer
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {

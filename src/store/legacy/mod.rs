@@ -1,7 +1,6 @@
 //! Imports Mooncake's storage directories, whether they hold a file per key or buckets, and exports the types that read them.
 
 pub mod import;
-pub(crate) mod ranks;
 
 pub use super::records::open::OpenValue;
 pub use crate::store::mooncake::attach::AttachedStatus;

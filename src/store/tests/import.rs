@@ -40,7 +40,7 @@ fn import_all(store: &Arc<Store>, dir: &Path) -> (u64, u64) {
 }
 
 fn words(summary: &ImportSummary) -> Vec<(String, &'static str)> {
-    let word = |f: &crate::store::legacy::import::ImportFinding| {
+    let word = |f: &crate::store::importing::copying::ImportFinding| {
         (f.path.escape_ascii().to_string(), f.what.as_str())
     };
     summary.findings.iter().map(word).collect()
@@ -369,7 +369,7 @@ mod steps {
     use fail::FailScenario;
 
     use super::*;
-    use crate::store::legacy::import::ImportIssue;
+    use crate::store::importing::copying::ImportIssue;
 
     /// The fail points that are reached when the directory of a `Rig` is imported.
     const STEPS: &[&str] = &[

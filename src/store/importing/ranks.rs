@@ -2,12 +2,11 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use super::Tree;
-use super::import::{ImportOptions, ImportProgress, ImportSummary, import};
+use super::Importer;
+use super::copying::{ImportOptions, ImportProgress, ImportSummary};
 use crate::error::Result;
-use crate::store::Store;
+use crate::store::mooncake::tree::Tree;
 
 /// The directories of one import.
 pub(crate) struct Sources {
@@ -30,14 +29,14 @@ impl Sources {
     /// Imports one directory after the other.
     pub(crate) fn import(
         &self,
-        store: &Arc<Store>,
+        importer: &Importer,
         options: ImportOptions,
         progress: ImportProgress<'_>,
     ) -> Result<ImportSummary> {
-        let mut all = import(store, &self.top, options, progress)?;
+        let mut all = importer.import(&self.top, options, progress)?;
         for (way, rank) in &self.ranks {
             let summary =
-                import(store, rank, options, progress).map_err(|e| e.context(rank.path().display()))?;
+                importer.import(rank, options, progress).map_err(|e| e.context(rank.path().display()))?;
             all.imported += summary.imported;
             all.imported_bytes += summary.imported_bytes;
             all.replaced += summary.replaced;

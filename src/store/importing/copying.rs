@@ -1,0 +1,490 @@
+//! Imports the values of a Mooncake directory into a store.
+//!
+//! The steps: validate every entry; check that the missing values fit; create tenants and directories; stage
+//! and publish each value; scan again and report entries that changed meanwhile; sync once.
+//!
+//! An import only reads the Mooncake directory, and evicts nothing from the store. If the store already has a key, the
+//! two values are compared byte by byte, and an identical value is skipped. So an interrupted import can be run again,
+//! and copies only what is still missing.
+//!
+//! An import syncs the disk once, at its end, whatever `--durability` the mounts use. A power loss before
+//! that sync can leave an imported value incomplete. Such a value either has the wrong length, or the next
+//! run of the import reports it as `differs`.
+
+use std::cmp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use super::Importer;
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::format::legacy::{Span, StorageKey};
+use crate::key::{Key, RecordKind, Tenant};
+use crate::os::{self, Attr, SetTime, Timespec};
+use crate::store::disk::owner::Owner;
+use crate::store::index::expiry::time_between;
+use crate::store::index::load_row::implied_dir;
+use crate::store::index::tenant_entry::Usage;
+use crate::store::index::{Index, NodeId};
+use crate::store::legacy::{Layout, LegacyFile, Rejected, Tree, TreeEntry, Why};
+use crate::store::moving::copy::{copy_span, owner_of_copy};
+use crate::store::threads::walkers::{Walker, Walkers};
+use crate::sync::Mutex;
+
+/// The block size assumed when estimating the space that an import needs.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Options of [`import`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ImportOptions {
+    /// Overwrite keys that have a different value in the store.
+    pub replace: bool,
+}
+
+/// Why an entry of the directory was not copied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ImportIssue {
+    /// The entry is invalid, or is superseded by another file with the same key.
+    Rejected(Why),
+    /// The store has a different value for the key, and kept it.
+    Differs,
+    /// The entry was created, changed or deleted during the import.
+    Changed,
+    /// The value is older than its tenant's time to live.
+    Expired {
+        /// The tenant's time to live.
+        seconds: u64,
+    },
+    /// The key is too long for the store's filesystem to hold in a record's extended attribute.
+    KeyTooLong {
+        /// The longest key that the store can hold, in bytes.
+        longest: usize,
+    },
+}
+
+impl ImportIssue {
+    /// Returns the one-word name of the issue, as listings print it.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            ImportIssue::Rejected(why) => why.as_str(),
+            ImportIssue::Differs => "differs",
+            ImportIssue::Changed => "changed",
+            ImportIssue::Expired { .. } => "expired",
+            ImportIssue::KeyTooLong { .. } => "key-too-long",
+        }
+    }
+
+    /// Returns whether the entry may hold a complete value that the store lacks.
+    pub fn leaves_a_value(&self) -> bool {
+        match self {
+            ImportIssue::Rejected(why) => why.leaves_a_value(),
+            ImportIssue::Differs
+            | ImportIssue::Changed
+            | ImportIssue::Expired { .. }
+            | ImportIssue::KeyTooLong { .. } => true,
+        }
+    }
+}
+
+impl std::fmt::Display for ImportIssue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            ImportIssue::Rejected(why) => why.fmt(f),
+            ImportIssue::Differs => {
+                f.write_str("the store has a different value for its key, and keeps that")
+            }
+            ImportIssue::Changed => f.write_str(
+                "it was created or changed during the import: stop the program that writes to the \
+                 directory, and import again",
+            ),
+            ImportIssue::Expired { seconds } => write!(
+                f,
+                "it is older than its tenant's time to live of {seconds} s, so the store would delete it \
+                 at once (give the tenant a longer --ttl with fencefs quota, and import again)"
+            ),
+            ImportIssue::KeyTooLong { longest } => {
+                write!(f, "the store's filesystem has no room for a key of more than {longest} bytes")
+            }
+        }
+    }
+}
+
+/// An entry that was not copied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImportFinding {
+    /// Its path below the fsdir.
+    pub path: Box<[u8]>,
+    /// The offset in the file, for a value in a pack.
+    pub at: Option<u64>,
+    /// The value's tenant and key, if known.
+    pub owner: Option<(Tenant, Key)>,
+    /// Why the entry was not copied.
+    pub what: ImportIssue,
+}
+
+/// What an import did.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ImportSummary {
+    /// Values that were copied.
+    pub imported: u64,
+    /// The total length of the copied values.
+    pub imported_bytes: u64,
+    /// Copied values that replaced a different value in the store.
+    pub replaced: u64,
+    /// Values that the store already had, with identical bytes.
+    pub already_there: u64,
+    /// Entries that were not copied, by path.
+    pub findings: Vec<ImportFinding>,
+}
+
+impl ImportSummary {
+    /// Counts the findings that may hold a value that the store lacks.
+    pub fn left(&self) -> usize {
+        self.findings.iter().filter(|f| f.what.leaves_a_value()).count()
+    }
+
+    /// Counts the findings whose key has a different value in the store.
+    pub fn differing(&self) -> usize {
+        self.findings.iter().filter(|f| f.what == ImportIssue::Differs).count()
+    }
+}
+
+/// A progress callback. It gets the name of the phase, the count so far, and the total if known.
+pub type ImportProgress<'a> = &'a mut dyn FnMut(&str, u64, Option<u64>);
+
+impl Importer {
+    /// Copies the values of `tree` into the self. `legacy::import::import` has the contract.
+    pub(crate) fn import(
+        &self,
+        tree: &Tree,
+        options: ImportOptions,
+        progress: ImportProgress<'_>,
+    ) -> Result<ImportSummary> {
+        let import = Import { importer: self, tree, options, summary: Mutex::default() };
+        let rows = import.plan(progress)?;
+        import.check_capacity(&rows)?;
+        let copied = import.make_tenants(&rows).and_then(|()| import.copy_all(&rows, progress));
+        let done = copied.and_then(|()| import.report_changes(&rows, progress));
+        if let Err(e) = done {
+            // The index may now hold parent directories that were added for keys that were never copied. Those directories
+            // do not exist on disk, so make the next start rebuild the index by scanning.
+            self.run_state.invalidate_checkpoint();
+            let copied = import.summary.lock().imported;
+            return Err(
+                e.context(format!("the import stopped after {copied} values (run it again to continue)"))
+            );
+        }
+        step!("import.sync");
+        self.horizon.sync_names()?;
+        Ok(import.into_summary())
+    }
+}
+
+/// A record to import. It is kept small, because all rows are in memory before the first copy.
+pub(super) struct ImportRow {
+    storage_key: StorageKey,
+    layout: Layout,
+    bytes: u64,
+    mtime: Timespec,
+}
+
+impl ImportRow {
+    fn by_age(&self, other: &ImportRow) -> cmp::Ordering {
+        (self.mtime, &self.storage_key).cmp(&(other.mtime, &other.storage_key))
+    }
+}
+
+struct Import<'a> {
+    importer: &'a Importer,
+    tree: &'a Tree,
+    options: ImportOptions,
+    summary: Mutex<ImportSummary>,
+}
+
+impl Import<'_> {
+    /// Lists the records to import, oldest first, which is also their eviction order.
+    fn plan(&self, progress: ImportProgress<'_>) -> Result<Vec<ImportRow>> {
+        let rows = Mutex::new(Vec::new());
+        self.walk(progress, &|row| rows.lock().push(row))?;
+        let mut rows = rows.into_inner();
+        rows.sort_unstable_by(ImportRow::by_age);
+        Ok(rows)
+    }
+
+    /// Scans the directory again, and reports each record that is new or changed since `rows` was planned.
+    fn report_changes(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
+        let changed = Mutex::new(Vec::new());
+        self.walk(progress, &|row| {
+            let planned = rows.binary_search_by(|known| known.by_age(&row)).map(|at| &rows[at]);
+            if !planned.is_ok_and(|known| (known.layout, known.bytes) == (row.layout, row.bytes)) {
+                changed.lock().push(row);
+            }
+        })?;
+        changed.into_inner().iter().try_for_each(|row| self.report(row, ImportIssue::Changed))
+    }
+
+    /// Calls `show` for each valid record that the store can hold, and adds a finding for every other entry.
+    fn walk(&self, progress: ImportProgress<'_>, show: &(dyn Fn(ImportRow) + Sync)) -> Result<()> {
+        let visit = |entry| {
+            step!("import.plan");
+            match entry {
+                TreeEntry::Record(LegacyFile { storage_key, layout, tenant, key, value, attr }) => {
+                    let row = ImportRow { storage_key, layout, bytes: value.bytes, mtime: attr.mtime };
+                    let longest = self.importer.disk.longest_key(&tenant);
+                    if key.as_bytes().len() > longest {
+                        return self.report(&row, ImportIssue::KeyTooLong { longest });
+                    }
+                    show(row);
+                }
+                TreeEntry::Rejected(rejected) => self.reject(rejected),
+            }
+            Ok(())
+        };
+        self.tree.walk(&self.walkers(), &visit, &mut |count| progress("entries", count, None))
+    }
+
+    fn reject(&self, Rejected { path, at, why }: Rejected) {
+        let what = ImportIssue::Rejected(why);
+        self.summary.lock().findings.push(ImportFinding { path, at, owner: None, what });
+    }
+
+    fn owner(&self, row: &ImportRow) -> Result<(Tenant, Key)> {
+        let owner = self.tree.tenants().owner(&row.storage_key);
+        owner.map_err(|why| Error::new(Kind::Invalid, why.to_string()))
+    }
+
+    /// Returns the node of the store's value for `key`. A directory at that path does not count.
+    fn existing_value(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
+        match self.importer.records.find_key(tenant, key) {
+            Ok(found) => Ok(found.filter(|id| !self.importer.records.is_directory(*id))),
+            Err(e) if e.kind() == Kind::UnknownTenant => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Returns the tenant's time to live in seconds if `row` is older than that, and so would expire at once.
+    fn exceeded_ttl(&self, tenant: &Tenant, row: &ImportRow) -> Option<u64> {
+        let ttl_seconds = self.importer.tree.tenant_limits(tenant).ok()?.ttl_seconds;
+        ttl_seconds.filter(|seconds| time_between(row.mtime, Timespec::now()).as_secs() >= *seconds)
+    }
+
+    /// Fails if the missing values do not fit without eviction. Runs before anything is copied.
+    fn check_capacity(&self, rows: &[ImportRow]) -> Result<()> {
+        let (mut all, mut tenants) = (Usage::default(), BTreeMap::<Tenant, Usage>::new());
+        for row in rows {
+            let (tenant, key) = self.owner(row)?;
+            if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
+                for usage in [&mut all, tenants.entry(tenant).or_default()] {
+                    usage.bytes += allocated(row.bytes);
+                    usage.keys += 1;
+                }
+            }
+        }
+        self.importer.quotas.fits_beside_all(None, all).map_err(no_room)?;
+        for (tenant, usage) in tenants {
+            if let Ok(tenant_epoch) = self.importer.records.tenant_epoch(&tenant) {
+                self.importer.quotas.fits_beside_all(Some(&tenant_epoch), usage).map_err(no_room)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the missing tenants, with the owner and mode of the Mooncake directory.
+    fn make_tenants(&self, rows: &[ImportRow]) -> Result<()> {
+        let attr = self.tree.fsdir().attr()?;
+        let Owner { mode, uid, gid } = owner_of_copy(&self.importer.disk, &attr);
+        let mut seen = BTreeSet::new();
+        for row in rows {
+            let (tenant, _) = self.owner(row)?;
+            if seen.insert(tenant.clone()) && self.importer.records.tenant_epoch(&tenant).is_err() {
+                step!("import.tenant");
+                let made = self.importer.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid);
+                made.map_err(|e| e.context(format!("cannot create the tenant {tenant}")))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn walkers(&self) -> Walkers<'_> {
+        Walkers::alone(limits::IMPORT_THREADS, self.importer.removing.stop_flag())
+            .awaited()
+            .at_most(limits::IMPORT_THREADS)
+    }
+
+    fn copy_all(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
+        // Add all parent directories to the index before copying any value. That way, if a path is both a value's key
+        // and a directory, the directory gets the path, as it would after a restart.
+        for row in rows {
+            let (tenant, key) = self.owner(row)?;
+            if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
+                self.imply_directories(&tenant, &key)?;
+            }
+        }
+        let chunks: Vec<&[ImportRow]> = rows.chunks(limits::IMPORTED_AT_ONCE).collect();
+        let copy = |chunk: &&[ImportRow], walker: &Walker<'_>| {
+            for row in *chunk {
+                if walker.is_over() {
+                    return Ok(());
+                }
+                self.import_row(row).map_err(|e| e.context(format!("cannot import {}", self.shown(row))))?;
+            }
+            walker.found(chunk.len() as u64);
+            Ok(())
+        };
+        let total = rows.len() as u64;
+        self.walkers().map(&chunks, copy, &mut |n| progress("keys", n, Some(total))).map(drop)
+    }
+
+    fn imply_directories(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        let tenant_epoch = self.importer.records.tenant_epoch(tenant)?;
+        if !imply(&mut self.importer.index.lock(), tenant_epoch.number, key)? {
+            // An imported key needs a directory at a path where the store already has a value. The index keeps the
+            // value there, whereas a scan would give the path to the directory. So make the next start scan instead of
+            // loading a checkpoint.
+            self.importer.run_state.invalidate_checkpoint();
+        }
+        Ok(())
+    }
+
+    /// Imports one value, unless the store already has it.
+    fn import_row(&self, row: &ImportRow) -> Result<()> {
+        let (tenant, key) = self.owner(row)?;
+        let Some((file, found)) = self.tree.open_record(row.layout, &row.storage_key)? else {
+            return self.report(row, ImportIssue::Changed);
+        };
+        let mut existing = None;
+        if let Some(id) = self.existing_value(&tenant, &key)? {
+            existing = self.open_existing(id)?;
+        }
+        if let Some(there) = &existing {
+            step!("import.compare");
+            if there.kind == RecordKind::File && has_same_bytes(&file, found.value, &there.file)? {
+                self.summary.lock().already_there += 1;
+                return Ok(());
+            }
+            if !self.options.replace {
+                return self.report(row, ImportIssue::Differs);
+            }
+        }
+        if let Some(seconds) = self.exceeded_ttl(&tenant, row) {
+            return self.report(row, ImportIssue::Expired { seconds });
+        }
+        let tenant_epoch = self.importer.records.tenant_epoch(&tenant)?;
+        let more = Usage { bytes: allocated(found.value.bytes), keys: u64::from(existing.is_none()) };
+        self.importer.quotas.fits_beside_all(Some(&tenant_epoch), more).map_err(no_room)?;
+        let (parent, name) = self.importer.tree.place_of_key(&tenant, &key)?;
+        let owner = owner_of_copy(&self.importer.disk, &found.attr);
+        let mut staged = self.importer.writer.stage(parent, &name, RecordKind::File, owner)?;
+        staged.pinned = existing.as_ref().is_some_and(|there| there.pinned);
+        step!("import.copy");
+        let whole = copy_span(&file, found.value, staged.file(), staged.passing().map(|p| &**p))?;
+        if !whole || !is_unchanged(&os::stat(&file)?, &found.attr) {
+            return self.report(row, ImportIssue::Changed);
+        }
+        os::set_times(&**staged.file(), SetTime::At(found.attr.atime), SetTime::At(found.attr.mtime))?;
+        self.importer.writer.publish(&mut staged, false)?;
+        step!("import.copied");
+        let mut summary = self.summary.lock();
+        summary.imported += 1;
+        summary.imported_bytes += found.value.bytes;
+        summary.replaced += u64::from(existing.is_some());
+        Ok(())
+    }
+
+    /// Opens a value of the store without counting that as a use for eviction. Returns `None` if its record is missing
+    /// or invalid.
+    fn open_existing(&self, id: NodeId) -> Result<Option<ExistingKey>> {
+        self.importer.reader.verify_first(id)?;
+        let Some(locked) = self.importer.records.lock_key(id)? else { return Ok(None) };
+        let place = &locked.place;
+        let opened = self.importer.records.open_or_forget(&locked)?;
+        let pinned = self.importer.records.is_pinned(id);
+        Ok(opened.map(|(file, _)| ExistingKey { file, kind: place.kind, pinned }))
+    }
+
+    fn path(&self, row: &ImportRow) -> Vec<u8> {
+        self.tree.path_of(row.layout, &row.storage_key)
+    }
+
+    fn shown(&self, row: &ImportRow) -> String {
+        self.tree.display_path(&self.path(row))
+    }
+
+    fn report(&self, row: &ImportRow, what: ImportIssue) -> Result<()> {
+        let (path, owner) = (self.path(row).into(), Some(self.owner(row)?));
+        let at = row.layout.place().map(|place| place.key_at);
+        self.summary.lock().findings.push(ImportFinding { path, at, owner, what });
+        Ok(())
+    }
+
+    fn into_summary(self) -> ImportSummary {
+        let mut summary = self.summary.into_inner();
+        // The directory was scanned twice, so an entry may have several findings. Keep one for each entry, preferring a
+        // finding that says a value may be missing from the store.
+        summary.findings.sort_by(|a, b| {
+            (&a.path, a.at, !a.what.leaves_a_value()).cmp(&(&b.path, b.at, !b.what.leaves_a_value()))
+        });
+        summary.findings.dedup_by(|second, first| (&second.path, second.at) == (&first.path, first.at));
+        summary
+    }
+}
+
+/// The store's current value for a key that is being imported.
+struct ExistingKey {
+    file: File,
+    kind: RecordKind,
+    pinned: bool,
+}
+
+/// Estimates the least disk space that a value of `bytes` takes.
+fn allocated(bytes: u64) -> u64 {
+    bytes.next_multiple_of(BLOCK_BYTES)
+}
+
+fn no_room(e: Error) -> Error {
+    e.context("nothing is evicted for an import; make room, or give the store a larger quota (--size)")
+}
+
+/// Adds the parent directories of `key` to the index. Returns `false` if a value has the path of one of them.
+fn imply(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
+    let Some(path) = key.path() else { return Ok(true) };
+    let (mut at, mut parts) = (index.tenants[number as usize].node, path.peekable());
+    while let Some(part) = parts.next()
+        && parts.peek().is_some()
+    {
+        at = match index.entry(at.slot(), part) {
+            None => implied_dir(index, at, part)?,
+            Some(id) if index.dir(id).is_ok() => id,
+            Some(_) => return Ok(false),
+        };
+    }
+    Ok(true)
+}
+
+/// Returns whether two stats of a file show the same size, mtime and ctime.
+fn is_unchanged(now: &Attr, then: &Attr) -> bool {
+    (now.size_bytes, now.mtime, now.ctime) == (then.size_bytes, then.mtime, then.ctime)
+}
+
+/// Returns whether `span` of `from` equals the whole content of `there`.
+fn has_same_bytes(from: &File, span: Span, there: &File) -> Result<bool> {
+    if os::stat(there)?.size_bytes != span.bytes {
+        return Ok(false);
+    }
+    let buffer_bytes = span.bytes.min(limits::SUM_BUFFER_BYTES as u64) as usize;
+    let (mut a, mut b, mut done) = (vec![0; buffer_bytes], vec![0; buffer_bytes], 0);
+    while done < span.bytes {
+        let n = (span.bytes - done).min(buffer_bytes as u64) as usize;
+        let read = |file: &File, buffer: &mut [u8], at: u64| match file.read_exact_at(buffer, at) {
+            Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
+            done => done.map(|()| true).map_err(|e| Error::os("cannot compare", e)),
+        };
+        let whole = read(from, &mut a[..n], span.offset + done)? && read(there, &mut b[..n], done)?;
+        if !whole || a[..n] != b[..n] {
+            return Ok(false);
+        }
+        done += n as u64;
+    }
+    Ok(true)
+}

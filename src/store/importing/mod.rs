@@ -1,0 +1,64 @@
+//! `Importer` copies the values of Mooncake's directories into the store. It owns no state.
+//!
+//! It may call `Tenants`, `ValueWriter`, `ValueReader` and the rooms below them.
+
+pub(crate) mod copying;
+pub(crate) mod ranks;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::index::check::Checked;
+use crate::store::quotas::Quotas;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::root::run_state::RunState;
+use crate::store::tenants::Tenants;
+use crate::store::tree::KeyTree;
+use crate::store::writing::ValueWriter;
+
+/// Imports Mooncake's directories.
+pub(crate) struct Importer {
+    tenants: Arc<Tenants>,
+    writer: Arc<ValueWriter>,
+    reader: Arc<ValueReader>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    run_state: Arc<RunState>,
+}
+
+impl Importer {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        removing: &Arc<Removing>,
+        tree: &Arc<KeyTree>,
+        reader: &Arc<ValueReader>,
+        writer: &Arc<ValueWriter>,
+        tenants: &Arc<Tenants>,
+    ) -> Self {
+        Importer {
+            tenants: Arc::clone(tenants),
+            writer: Arc::clone(writer),
+            reader: Arc::clone(reader),
+            tree: Arc::clone(tree),
+            removing: Arc::clone(removing),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            horizon: Arc::clone(&base.horizon),
+            index: Arc::clone(&base.index),
+            run_state: Arc::clone(&base.run_state),
+        }
+    }
+}
