@@ -48,6 +48,8 @@ use crate::store::removal::remove::{ForgetNames, Removal, ScopeState};
 use crate::store::report::errors::Errors;
 use crate::store::report::events::Events;
 use crate::store::report::sizing::Sizing;
+use crate::store::reporting::Reporter;
+use crate::store::reporting::status::{SpaceReport, StoreStatus};
 use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
@@ -64,6 +66,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) reporter: Arc<Reporter>,
     pub(super) importer: Arc<Importer>,
     pub(super) recovery: Arc<Recovery>,
     pub(super) stand_in_state: Arc<StandInState>,
@@ -101,7 +104,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -211,7 +214,19 @@ impl Store {
             Arc::new(Recovery::new(&base, &records, &lifetimes, &removing, &mover, &survivors, &tenants));
         let importer =
             Arc::new(Importer::new(&base, &records, &quotas, &removing, &tree, &reader, &writer, &tenants));
+        let reporter = Arc::new(Reporter::new(
+            &base,
+            &records,
+            &quotas,
+            &meter,
+            &removing,
+            &hits,
+            &watch,
+            &disk_check,
+            &recovery,
+        ));
         let store = Arc::new(Store {
+            reporter,
             importer,
             recovery,
             stand_in_state,
@@ -340,6 +355,10 @@ impl Store {
 
     pub(crate) fn importer(&self) -> &Arc<Importer> {
         &self.importer
+    }
+
+    pub(crate) fn reporter(&self) -> &Arc<Reporter> {
+        &self.reporter
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -1194,5 +1213,24 @@ impl Store {
     /// and at each removal. `None` if no directory is attached.
     pub fn left_alone(&self) -> Option<u64> {
         self.recovery.left_alone()
+    }
+
+    /// The status as one tenant sees it: with its own usage, counters and errors.
+    ///
+    /// # Errors
+    /// [`crate::error::Kind::UnknownTenant`].
+    pub fn status_of(self: &Arc<Self>, tenant: &Tenant) -> Result<StoreStatus> {
+        self.reporter.status_of(tenant)
+    }
+
+    /// A snapshot of the store's state.
+    pub fn status(self: &Arc<Self>) -> StoreStatus {
+        self.reporter.status()
+    }
+
+    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
+    /// mount is a view, and the whole store otherwise.
+    pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
+        self.reporter.space_report(at, is_view)
     }
 }

@@ -38,6 +38,8 @@ use crate::store::refused_loans::LoanRefusal;
 use crate::store::removal::trash::Undeleted;
 use crate::store::report::events::{FeedEvent, FeedSink};
 use crate::store::report::sizing::SizingReport;
+use crate::store::reporting::served::ServedReport;
+use crate::store::reporting::status::{StoreStatus, TenantCounts, TenantStatus};
 use crate::store::space::growth::Allocation;
 use crate::store::stand_in::access::User;
 use crate::store::stand_in::directories::Alike;
@@ -846,5 +848,30 @@ impl Store {
 
     pub(super) fn write_stop(&self) -> Result<()> {
         self.recovery.write_stop()
+    }
+
+    pub(crate) fn check_against_disk(&self) -> Result<Vec<String>> {
+        self.reporter.check_against_disk()
+    }
+
+    pub(crate) fn served(
+        &self,
+        status: &StoreStatus,
+        counts: &[TenantCounts],
+        is_of_tenant: bool,
+    ) -> ServedReport {
+        self.reporter.served(status, counts, is_of_tenant)
+    }
+
+    pub(crate) fn tenant_counts(&self, status: &StoreStatus) -> Vec<TenantCounts> {
+        self.reporter.tenant_counts(status)
+    }
+
+    pub(crate) fn granted_bytes(&self) -> u64 {
+        self.reporter.granted_bytes()
+    }
+
+    pub(crate) fn misfit_of(&self, line: &TenantStatus) -> Option<String> {
+        self.reporter.misfit_of(line)
     }
 }

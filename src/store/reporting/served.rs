@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
+use super::Reporter;
 use super::status::{StoreStatus, TenantCounts};
-use crate::store::Store;
 
 /// The member `served` of the status.
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ impl Served {
     }
 }
 
-impl Store {
+impl Reporter {
     /// The shares for a status and the `counts` of its tenants. With `is_of_tenant` the whole is that of its only tenant.
     pub(crate) fn served(
         &self,
@@ -51,7 +51,7 @@ impl Store {
         let puts = if is_of_tenant {
             counts.iter().map(|counts| counts.puts).sum()
         } else {
-            self.counters.publications.load(Ordering::Relaxed)
+            self.counters.get().publications.load(Ordering::Relaxed)
         };
         let tenants = status.tenants.iter().zip(counts);
         ServedReport {

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
+use super::Reporter;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::store::Store;
 use crate::store::counting::counters::Counters;
 use crate::store::counting::traffic::TenantTraffic;
 use crate::store::index::grants::BLOCK_BYTES;
@@ -141,20 +141,20 @@ fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str 
     )
 }
 
-impl Store {
+impl Reporter {
     /// The status as one tenant sees it: with its own usage, counters and errors.
     ///
     /// # Errors
     /// [`crate::error::Kind::UnknownTenant`].
-    pub fn status_of(self: &Arc<Self>, tenant: &Tenant) -> Result<StoreStatus> {
-        let tenant_epoch = self.records().tenant_epoch(tenant)?;
+    pub(crate) fn status_of(self: &Arc<Self>, tenant: &Tenant) -> Result<StoreStatus> {
+        let tenant_epoch = self.records.tenant_epoch(tenant)?;
         let mut status = self.status_with(&tenant_epoch.counters);
         status.tenants.retain(|t| t.name == tenant.as_str());
         if ![DISK_FAILED, OPENING].contains(&status.state) {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
         }
-        (status.used_bytes, status.keys, status.quota_bytes) = self.quotas().usage(Some(tenant));
-        status.staged_bytes = self.meter().written_bytes_of(tenant_epoch.number);
+        (status.used_bytes, status.keys, status.quota_bytes) = self.quotas.usage(Some(tenant));
+        status.staged_bytes = self.meter.written_bytes_of(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
         // Leave out the attached directory's figures, since they include other tenants' data.
@@ -163,21 +163,21 @@ impl Store {
     }
 
     /// A snapshot of the store's state.
-    pub fn status(self: &Arc<Self>) -> StoreStatus {
-        self.status_with(&self.counters)
+    pub(crate) fn status(self: &Arc<Self>) -> StoreStatus {
+        self.status_with(self.counters.get().counters())
     }
 
     /// The status of the whole store, with the `counters` of the store or of one tenant.
     fn status_with(self: &Arc<Self>, counters: &Counters) -> StoreStatus {
-        self.sample_writes();
-        self.commit_misses();
-        let attached = self.attached_status();
+        self.watch.sample_writes();
+        self.hits.commit_misses();
+        let attached = self.recovery.attached_status();
         let (last_error, last_error_ms) = self.errors.last(None).unzip();
-        let scopes = self.removing().scopes();
+        let scopes = self.removing.scopes();
         let index = self.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
-            epoch: self.storage().shown_epoch(&t.home.tenant, t.home.fence.epoch()).0,
+            epoch: self.root.storage().shown_epoch(&t.home.tenant, t.home.fence.epoch()).0,
             state: state_name(scopes.of(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
@@ -188,16 +188,16 @@ impl Store {
         };
         let mut tenants: Vec<_> = index.tenants.iter().filter(|t| t.live).map(line).collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
-        let has_no_disk = self.is_disk_failed() || self.missing_drive().is_some();
+        let has_no_disk = self.disk.is_disk_failed() || self.disk.missing_drive().is_some();
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
         StoreStatus {
             storage_id: self.root.storage.identity().to_string(),
-            state: match self.opening_store() {
+            state: match self.disk.opening_store() {
                 Some(_) => OPENING,
                 None if has_no_disk => DISK_FAILED,
                 None => state_name(scopes.all()),
             },
-            quota_bytes: self.quotas().quota_bytes(),
+            quota_bytes: self.quotas.quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
             evict: self.settings.policy.as_str(),
@@ -254,9 +254,9 @@ impl Store {
 
     /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
     /// mount is a view, and the whole store otherwise.
-    pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
+    pub(crate) fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
-        let (index, store_quota) = (self.index.lock(), self.quotas().quota_bytes());
+        let (index, store_quota) = (self.index.lock(), self.quotas.quota_bytes());
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
         let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);

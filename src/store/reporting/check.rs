@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::Reporter;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
-use crate::store::Store;
 use crate::store::index::NodeState;
 use crate::store::metering::recount::Comparison;
 
@@ -37,7 +37,7 @@ impl Faults {
     }
 }
 
-impl Store {
+impl Reporter {
     /// Compares every record's counted size with its file, corrects it, and returns a message for each kind of mismatch. Other
     /// operations go on meanwhile. Values that are being written, or that are in an attached directory, are left out.
     ///
@@ -48,13 +48,13 @@ impl Store {
         let ids = self.index.nodes_where(|node| node.state == NodeState::Linked);
         let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
         let step = LongStep::begin(Phase::Checking);
-        for id in ids.take_while(|_| !self.removing().is_stopping()) {
-            let compared = self.meter().recount_record(id);
+        for id in ids.take_while(|_| !self.removing.is_stopping()) {
+            let compared = self.meter.recount_record(id);
             step.advance(1);
             if matches!(compared, Ok(Comparison::Agrees)) {
                 continue;
             }
-            let Ok(tenant_epoch) = self.records().tenant_epoch_of(id) else { continue };
+            let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) else { continue };
             let faults = by_tenant.entry(tenant_epoch.tenant.clone()).or_default();
             match compared {
                 Ok(Comparison::Agrees) => {}
@@ -65,13 +65,13 @@ impl Store {
                 }
                 Ok(Comparison::Missing) => faults.missing += 1,
                 Err(e) if e.is_of_disk() && e.kind() != Kind::Corrupt => {
-                    self.note_disk_error(&e);
+                    self.disk_check.note_disk_error(&e);
                     return Err(e.context("the store's disk fails, and the kernel's log says more"));
                 }
                 Err(e) => faults.unreadable = Some(e.to_string()),
             }
         }
-        self.quotas().wake_keeper();
+        self.quotas.wake_keeper();
         Ok(by_tenant.into_iter().flat_map(|(tenant, faults)| faults.messages(&tenant)).collect())
     }
 }

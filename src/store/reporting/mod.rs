@@ -1,0 +1,79 @@
+//! `Reporter` gathers the store's status from the other rooms, and compares the index with the disk. It owns no
+//! state.
+//!
+//! It may call `Recovery`, `DiskCheck`, `WriteWatch` and the rooms below them.
+
+mod check;
+pub(crate) mod served;
+pub mod status;
+
+use std::sync::Arc;
+
+use crate::config::StoreSettings;
+use crate::store::base::BaseParts;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::disk_check::DiskCheck;
+use crate::store::hits::HitCounter;
+use crate::store::index::check::Checked;
+use crate::store::metering::SpaceMeter;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::recovery::Recovery;
+use crate::store::removal::Removing;
+use crate::store::report::errors::Errors;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::write_watch::WriteWatch;
+
+/// Gathers the store's status.
+pub(crate) struct Reporter {
+    recovery: Arc<Recovery>,
+    disk_check: Arc<DiskCheck>,
+    watch: Arc<WriteWatch>,
+    hits: Arc<HitCounter>,
+    removing: Arc<Removing>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    errors: Arc<Errors>,
+    counters: Arc<SharedCounters>,
+    settings: Arc<StoreSettings>,
+    root: Arc<StoreRoot>,
+}
+
+impl Reporter {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        removing: &Arc<Removing>,
+        hits: &Arc<HitCounter>,
+        watch: &Arc<WriteWatch>,
+        disk_check: &Arc<DiskCheck>,
+        recovery: &Arc<Recovery>,
+    ) -> Self {
+        Reporter {
+            recovery: Arc::clone(recovery),
+            disk_check: Arc::clone(disk_check),
+            watch: Arc::clone(watch),
+            hits: Arc::clone(hits),
+            removing: Arc::clone(removing),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            errors: Arc::clone(&base.errors),
+            counters: Arc::clone(&base.counters),
+            settings: Arc::clone(&base.settings),
+            root: Arc::clone(&base.root),
+        }
+    }
+}
