@@ -29,6 +29,7 @@ use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
 use crate::store::index::listing::Listing;
 use crate::store::index::open_nodes::OpenGuard;
+use crate::store::keeper::Keeper;
 use crate::store::lifecycle::opening::open_base;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
@@ -66,6 +67,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) keeper: Arc<Keeper>,
     pub(super) reporter: Arc<Reporter>,
     pub(super) importer: Arc<Importer>,
     pub(super) recovery: Arc<Recovery>,
@@ -104,7 +106,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { keeper, reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -225,7 +227,12 @@ impl Store {
             &disk_check,
             &recovery,
         ));
+        let keeper = Arc::new(Keeper::new(
+            &base, &records, &quotas, &meter, &lifetimes, &evicting, &removing, &mover, &survivors, &tenants,
+            &recovery,
+        ));
         let store = Arc::new(Store {
+            keeper,
             reporter,
             importer,
             recovery,
@@ -359,6 +366,10 @@ impl Store {
 
     pub(crate) fn reporter(&self) -> &Arc<Reporter> {
         &self.reporter
+    }
+
+    pub(crate) fn keeper(&self) -> &Arc<Keeper> {
+        &self.keeper
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {

@@ -874,4 +874,13 @@ impl Store {
     pub(crate) fn misfit_of(&self, line: &TenantStatus) -> Option<String> {
         self.reporter.misfit_of(line)
     }
+
+    pub(crate) fn start_keeper(self: &Arc<Self>) -> Result<()> {
+        self.keeper.start_keeper()
+    }
+
+    #[cfg(feature = "failpoints")]
+    pub(crate) fn hasten_keeper(&self) {
+        self.keeper.hasten_keeper()
+    }
 }

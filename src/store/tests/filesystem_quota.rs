@@ -40,7 +40,7 @@ fn only_the_tenants_of_the_refused_user_pay_and_none_below_its_reserve() {
 #[test]
 fn the_keeper_stays_below_a_quota_that_has_refused_a_write() {
     let bench = of_size(100_000);
-    let _keeper_rests = bench.capacity.keeper_rounds.lock();
+    let _keeper_rests = bench.keeper().keeper_rounds.lock();
     fill(&bench, default_dir(&bench), 0..16);
     write_under_quota(&bench, "default", 15 * 64).unwrap();
     fill(&bench, default_dir(&bench), 16..19);

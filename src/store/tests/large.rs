@@ -39,7 +39,7 @@ impl Large {
         let bench = Bench::in_memory(StoreSettings::default());
         // It would evict keys that have no records.
         bench.stop_keeper();
-        drop(bench.capacity.keeper_rounds.lock());
+        drop(bench.keeper().keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();
         let dir = if are_pathless { bench.index.lock().tenant_of(top).unwrap().unspelled } else { top };
         let keys = (0..KEYS).map(|n| add(&mut bench.index.lock(), dir, &format!("{n}"), None)).collect();

@@ -161,7 +161,7 @@ impl Bench {
     /// Opens the store and waits for the start's background work, which could otherwise run at any point in the test.
     fn open(&mut self) {
         self.store = Some(open_when_free(&self.root(), &self.settings).unwrap());
-        while !crate::step::is_single_threaded() && *self.capacity.keeper_rounds.lock() == 0 {
+        while !crate::step::is_single_threaded() && *self.keeper().keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
         self.removing().verifier().join();
@@ -220,7 +220,7 @@ fn assert_sound(store: &Store) {
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
     // Pause the keeper, because in the middle of an eviction a record is already deleted but still counted as usage.
-    let _idle = store.capacity.keeper_rounds.lock();
+    let _idle = store.keeper().keeper_rounds.lock();
     assert_eq!(store.check(), [""; 0]);
     assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);

@@ -14,7 +14,7 @@ const HOUR: u64 = 3600;
 /// Lets time pass, and ends the retentions that are over.
 fn wait(store: &Store, seconds: u64) {
     SKIPPED_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
-    let _idle = store.capacity.keeper_rounds.lock();
+    let _idle = store.keeper().keeper_rounds.lock();
     while store.lifetimes().end_due_retentions(Turn::endless()).is_zero() {}
 }
 

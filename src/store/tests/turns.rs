@@ -18,7 +18,7 @@ fn without_keeper() -> Bench {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 75, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
     bench.stop_keeper();
-    drop(bench.capacity.keeper_rounds.lock());
+    drop(bench.keeper().keeper_rounds.lock());
     bench
 }
 

@@ -1,8 +1,6 @@
 //! The store's background threads, and the helpers that they share.
 
 pub(super) mod chore;
-mod keeper;
-mod memory_watch;
 pub(super) mod pipeline;
 pub(super) mod turn;
 pub(super) mod walkers;

@@ -4,8 +4,8 @@
 //! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted
 //! keys.
 
+use super::Keeper;
 use crate::os::memory::{self, MemoryLimit};
-use crate::store::Store;
 
 /// Fewer keys than this take less memory than the daemon does without any.
 const FEWEST_KEYS: u64 = 1 << 16;
@@ -23,18 +23,18 @@ pub(super) struct MemoryWatch {
 
 impl MemoryWatch {
     /// Reads no file unless the store has grown.
-    pub(super) fn look(&mut self, store: &Store) {
-        let usage = store.index.lock().charged();
+    pub(super) fn look(&mut self, keeper: &Keeper) {
+        let usage = keeper.index.lock().charged();
         if usage.keys < self.due_at_keys.max(FEWEST_KEYS) {
             return;
         }
         self.due_at_keys = usage.keys + usage.keys / GROWTH_PARTS;
-        let by_quota = store.quota_bytes() / (usage.bytes / usage.keys).max(1);
-        let keys_when_full = by_quota.min(store.settings.quota.max_keys.unwrap_or(u64::MAX));
+        let by_quota = keeper.quotas.quota_bytes() / (usage.bytes / usage.keys).max(1);
+        let keys_when_full = by_quota.min(keeper.settings.quota.max_keys.unwrap_or(u64::MAX));
         let (Some(used_bytes), Some(limit)) = (memory::anonymous_bytes(), memory::limit()) else { return };
         if let Some(message) = warning(usage.keys, keys_when_full, used_bytes, &limit) {
             log::warn!("{message}");
-            store.errors.note_error(message);
+            keeper.errors.note_error(message);
         }
     }
 }

@@ -1,0 +1,85 @@
+//! `Keeper` runs the store's periodic work on a thread of its own: eviction, expiry and the other rooms' chores.
+//!
+//! It may call `Recovery`, `Tenants`, `Evicting` and the rooms below them.
+
+mod memory_watch;
+mod rounds;
+
+use std::sync::Arc;
+
+use crate::config::StoreSettings;
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::eviction::Evicting;
+use crate::store::index::check::Checked;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::recovery::Recovery;
+use crate::store::removal::Removing;
+use crate::store::report::errors::Errors;
+use crate::store::survivors::Survivors;
+use crate::store::tenants::Tenants;
+
+/// Runs the store's periodic work.
+pub(crate) struct Keeper {
+    /// The number of rounds that the keeper has begun. The keeper holds the lock during a round, so a test can take it to
+    /// inspect the store between rounds.
+    #[cfg(test)]
+    pub(super) keeper_rounds: crate::sync::Mutex<u64>,
+    recovery: Arc<Recovery>,
+    tenants: Arc<Tenants>,
+    survivors: Arc<Survivors>,
+    mover: Arc<RecordMover>,
+    removing: Arc<Removing>,
+    evicting: Arc<Evicting>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    errors: Arc<Errors>,
+    settings: Arc<StoreSettings>,
+}
+
+impl Keeper {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        lifetimes: &Arc<Lifetimes>,
+        evicting: &Arc<Evicting>,
+        removing: &Arc<Removing>,
+        mover: &Arc<RecordMover>,
+        survivors: &Arc<Survivors>,
+        tenants: &Arc<Tenants>,
+        recovery: &Arc<Recovery>,
+    ) -> Self {
+        Keeper {
+            #[cfg(test)]
+            keeper_rounds: Default::default(),
+            recovery: Arc::clone(recovery),
+            tenants: Arc::clone(tenants),
+            survivors: Arc::clone(survivors),
+            mover: Arc::clone(mover),
+            removing: Arc::clone(removing),
+            evicting: Arc::clone(evicting),
+            lifetimes: Arc::clone(lifetimes),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            index: Arc::clone(&base.index),
+            writes: Arc::clone(&base.writes),
+            errors: Arc::clone(&base.errors),
+            settings: Arc::clone(&base.settings),
+        }
+    }
+}
