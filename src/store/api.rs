@@ -30,6 +30,7 @@ use crate::store::index::check::Checked;
 use crate::store::index::listing::Listing;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::keeper::Keeper;
+use crate::store::lifecycle::Lifecycle;
 use crate::store::lifecycle::opening::open_base;
 use crate::store::lifetimes::Lifetimes;
 use crate::store::metering::SpaceMeter;
@@ -67,6 +68,7 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
+    pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) keeper: Arc<Keeper>,
     pub(super) reporter: Arc<Reporter>,
     pub(super) importer: Arc<Importer>,
@@ -106,7 +108,7 @@ pub struct Store {
     pub(super) root: Arc<StoreRoot>,
 }
 
-tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { keeper, reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
+tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { lifecycle, keeper, reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -231,7 +233,23 @@ impl Store {
             &base, &records, &quotas, &meter, &lifetimes, &evicting, &removing, &mover, &survivors, &tenants,
             &recovery,
         ));
+        let lifecycle = Arc::new(Lifecycle::new(
+            &base,
+            &records,
+            &quotas,
+            &meter,
+            &lifetimes,
+            &capacity,
+            &removing,
+            &mover,
+            &survivors,
+            &watch,
+            &tenants,
+            &disk_check,
+            &recovery,
+        ));
         let store = Arc::new(Store {
+            lifecycle,
             keeper,
             reporter,
             importer,
@@ -370,6 +388,10 @@ impl Store {
 
     pub(crate) fn keeper(&self) -> &Arc<Keeper> {
         &self.keeper
+    }
+
+    pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
     }
 
     pub(crate) fn disk(&self) -> &Arc<Disk> {
@@ -1243,5 +1265,10 @@ impl Store {
     /// mount is a view, and the whole store otherwise.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         self.reporter.space_report(at, is_view)
+    }
+
+    /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
+    pub fn close(&self) -> Result<()> {
+        self.lifecycle.close()
     }
 }

@@ -883,4 +883,17 @@ impl Store {
     pub(crate) fn hasten_keeper(&self) {
         self.keeper.hasten_keeper()
     }
+
+    pub(super) fn start(
+        self: &Arc<Self>,
+        stop: Option<Mark>,
+        has_room: bool,
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<()> {
+        self.lifecycle.start(stop, has_room, progress)
+    }
+
+    pub(crate) fn stop_keeper(&self) {
+        self.lifecycle.stop_keeper()
+    }
 }

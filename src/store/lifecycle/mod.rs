@@ -1,4 +1,87 @@
-//! DOC
+//! `Lifecycle` takes the steps of a start and of a stop, in their order. It owns no state.
+//!
+//! It is the highest room, and may call every other one.
 
 pub(super) mod opening;
 mod running;
+
+use std::sync::Arc;
+
+use crate::store::base::BaseParts;
+use crate::store::disk::Disk;
+use crate::store::disk_check::DiskCheck;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::metering::SpaceMeter;
+use crate::store::moving::RecordMover;
+use crate::store::open_writes::Writes;
+use crate::store::quotas::Quotas;
+use crate::store::records::Records;
+use crate::store::recovery::Recovery;
+use crate::store::removal::Removing;
+use crate::store::report::errors::Errors;
+use crate::store::root::run_state::RunState;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::space::Capacity;
+use crate::store::survivors::Survivors;
+use crate::store::tenants::Tenants;
+use crate::store::write_watch::WriteWatch;
+
+/// Starts and closes a store.
+pub(crate) struct Lifecycle {
+    recovery: Arc<Recovery>,
+    disk_check: Arc<DiskCheck>,
+    tenants: Arc<Tenants>,
+    watch: Arc<WriteWatch>,
+    survivors: Arc<Survivors>,
+    mover: Arc<RecordMover>,
+    removing: Arc<Removing>,
+    capacity: Arc<Capacity>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    writes: Arc<Writes>,
+    errors: Arc<Errors>,
+    run_state: Arc<RunState>,
+    root: Arc<StoreRoot>,
+}
+
+impl Lifecycle {
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    pub(super) fn new(
+        base: &BaseParts,
+        records: &Arc<Records>,
+        quotas: &Arc<Quotas>,
+        meter: &Arc<SpaceMeter>,
+        lifetimes: &Arc<Lifetimes>,
+        capacity: &Arc<Capacity>,
+        removing: &Arc<Removing>,
+        mover: &Arc<RecordMover>,
+        survivors: &Arc<Survivors>,
+        watch: &Arc<WriteWatch>,
+        tenants: &Arc<Tenants>,
+        disk_check: &Arc<DiskCheck>,
+        recovery: &Arc<Recovery>,
+    ) -> Self {
+        Lifecycle {
+            recovery: Arc::clone(recovery),
+            disk_check: Arc::clone(disk_check),
+            tenants: Arc::clone(tenants),
+            watch: Arc::clone(watch),
+            survivors: Arc::clone(survivors),
+            mover: Arc::clone(mover),
+            removing: Arc::clone(removing),
+            capacity: Arc::clone(capacity),
+            lifetimes: Arc::clone(lifetimes),
+            meter: Arc::clone(meter),
+            quotas: Arc::clone(quotas),
+            records: Arc::clone(records),
+            disk: Arc::clone(&base.disk),
+            writes: Arc::clone(&base.writes),
+            errors: Arc::clone(&base.errors),
+            run_state: Arc::clone(&base.run_state),
+            root: Arc::clone(&base.root),
+        }
+    }
+}

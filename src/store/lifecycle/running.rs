@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use super::Lifecycle;
 use crate::error::Result;
 use crate::os::memory;
-use crate::store::Store;
 use crate::store::recovery::checkpoint::{Mark, take_mark};
 use crate::store::root::store_root::ABOVE_QUOTA;
 use crate::store::threads::turn::Turn;
 
-impl Store {
+impl Lifecycle {
     /// Recovers the store whose parts were just built, and starts its threads, except the keeper.
     pub(in crate::store) fn start(
         self: &Arc<Self>,
@@ -17,25 +17,25 @@ impl Store {
         has_room: bool,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<()> {
-        self.records().resume_lending()?;
-        self.load_tenants()?;
-        self.quotas().follow_disk_size();
-        let (undeleted, open) = self.recover(stop, progress)?;
-        self.survivors().adopt_all(open);
+        self.records.resume_lending()?;
+        self.tenants.load_tenants()?;
+        self.quotas.follow_disk_size();
+        let (undeleted, open) = self.recovery.recover(stop, progress)?;
+        self.survivors.adopt_all(open);
         if !has_room {
             self.evict_to_start()?;
         }
         memory::release_free_pages();
-        self.resume_horizon()?;
-        self.lifetimes().ttls().start_round();
+        self.recovery.resume_horizon()?;
+        self.lifetimes.ttls().start_round();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
-        if let Err(e) = self.removing().count_removed(undeleted) {
+        if let Err(e) = self.removing.count_removed(undeleted) {
             self.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
         self.run_state.note_ready();
-        self.start_disk_check()?;
-        self.start_watch()?;
-        self.quotas().wake_keeper();
+        self.disk_check.start_disk_check()?;
+        self.watch.start_watch()?;
+        self.quotas.wake_keeper();
         Ok(())
     }
 
@@ -49,7 +49,7 @@ impl Store {
             // The rest of the start creates files too.
             data.create_unnamed_file().map(drop)
         };
-        self.capacity()
+        self.capacity
             .evict_until_room_for(mark_open)
             .map_err(|e| if e.is_full_disk() { e.context(ABOVE_QUOTA) } else { e })?;
         self.root.note_closed(false);
@@ -57,26 +57,26 @@ impl Store {
     }
 
     /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
-    pub fn close(&self) -> Result<()> {
+    pub(crate) fn close(&self) -> Result<()> {
         self.stop_keeper();
         self.disk.drop_ready_files(true);
-        self.survivors().end_looks();
-        self.drop_damaged_values()?;
-        self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
-        if !self.meter().recount_waiting() {
+        self.survivors.end_looks();
+        self.disk_check.drop_damaged_values()?;
+        self.mover.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
+        if !self.meter.recount_waiting() {
             self.run_state.invalidate_checkpoint();
         }
-        self.join_order_writer();
-        self.removing().verifier().join();
-        self.write_stop()?;
-        self.note_clean()?;
+        self.recovery.join_order_writer();
+        self.removing.verifier().join();
+        self.recovery.write_stop()?;
+        self.recovery.note_clean()?;
         self.root.note_closed(true);
         Ok(())
     }
 
     /// Stops the periodic threads: the keeper, the write watch and the check of the disk.
     pub(crate) fn stop_keeper(&self) {
-        self.quotas().keeper_signal().stop();
+        self.quotas.keeper_signal().stop();
         self.writes.stop();
         self.disk.health().signal().stop();
     }
