@@ -217,7 +217,7 @@ impl Agent {
 
     /// Ends attempts where they are, and waits for that.
     pub(super) fn stop(&self) {
-        self.store.stop_removals();
+        self.store.removing().stop_removals();
         let mut work = self.work.lock();
         work.stop = true;
         self.changed.notify_all();
@@ -307,7 +307,7 @@ impl Agent {
     pub(super) fn covering(&self, scope: &Scope, generation: Generation) -> Option<ScopeState> {
         [&Scope::Global, scope]
             .into_iter()
-            .filter_map(|s| self.store.scope_state(s))
+            .filter_map(|s| self.store.removing().scope_state(s))
             .find(|s| s.generation >= generation)
     }
 
@@ -318,7 +318,7 @@ impl Agent {
     }
 
     fn is_held(&self, work: &Work, scope: &Scope, generation: Generation) -> bool {
-        let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.scope_state(s));
+        let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.removing().scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // What was opened since may be closed again, for a later request.
         let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
@@ -328,7 +328,7 @@ impl Agent {
 
     /// An acknowledged removal lets go of its scope.
     fn open(&self, scope: &Scope, generation: Generation) -> Result<()> {
-        self.store.open_scope(scope, generation)?;
+        self.store.removing().open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
     }
@@ -365,7 +365,7 @@ impl Agent {
             looked = Instant::now();
             let seen = self.look(looked).inspect(|()| self.record_tenants(false));
             self.asking.note(LOOKING, &seen);
-            self.store.note_work(LOOKING, &seen);
+            self.store.errors().note_work(LOOKING, &seen);
             if seen.is_err() {
                 self.work.lock().heard = None;
                 let mut work = self.work.lock();
@@ -431,13 +431,13 @@ impl Agent {
         if accepting.iter().any(|other| other.includes(scope) || scope.includes(other)) {
             return false;
         }
-        if !self.store.has_accepted(removal) {
+        if !self.store.removing().has_accepted(removal) {
             accepting.insert(scope.clone());
             MutexGuard::unlocked(accepting, || {
-                self.store.accept_removal(removal);
+                self.store.removing().accept_removal(removal);
                 // Not if it was applied before.
-                if self.store.has_accepted(removal) {
-                    self.store.publish_event(FeedEvent::Removed(scope.clone(), *generation));
+                if self.store.removing().has_accepted(removal) {
+                    self.store.events().publish_event(FeedEvent::Removed(scope.clone(), *generation));
                 }
             });
             accepting.remove(scope);
@@ -449,7 +449,11 @@ impl Agent {
     /// Starts what is due.
     fn look(self: &Arc<Self>, now: Instant) -> Result<()> {
         let mut standing = self.require_no_loss()?;
-        if self.store.storage().follow(&*self.ledger, &mut standing, || Ok(self.store.tenant_names()))? {
+        if self
+            .store
+            .storage()
+            .follow(&*self.ledger, &mut standing, || Ok(self.store.records().tenant_names()))?
+        {
             self.work.lock().to_drop.get_or_insert(Dropping::OfThisStore);
         }
         let pending = standing.pending;
@@ -471,7 +475,7 @@ impl Agent {
             if let Err(e) = spawn("fencefs-removal", move || agent.attempt(&removal)) {
                 work.running.remove(&scope);
                 drop(work);
-                self.store.note_removal_failed(&scope, generation, &e);
+                self.store.removing().note_removal_failed(&scope, generation, &e);
                 return Err(e);
             }
         }
@@ -506,9 +510,9 @@ impl Agent {
 
     fn drop_rows(&self, dropping: Dropping) -> Result<()> {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
-            return self.store.drop_deleted_tenants(BaselineOwner::ThisStore);
+            return self.store.removing().drop_deleted_tenants(BaselineOwner::ThisStore);
         };
-        let goes_on = || !self.store.is_stopping();
+        let goes_on = || !self.store.removing().is_stopping();
         if dropping == Dropping::OfAll {
             self.record_tenants(false);
             fleet.drop_deleted_tenants(&goes_on)?;
@@ -518,7 +522,7 @@ impl Agent {
         }
         // At a start, an acknowledgement without its marker would make the store look like a snapshot.
         fleet.drop_acknowledgements(self.store.storage().identity(), &goes_on)?;
-        self.store.drop_deleted_tenants(BaselineOwner::Another)
+        self.store.removing().drop_deleted_tenants(BaselineOwner::Another)
     }
 
     /// Counts what is open. Not under the lock, since a coordinator may be slow to answer; so the answer counts only if
@@ -540,7 +544,7 @@ impl Agent {
 
     /// Scopes that are closed though the ledger has their acknowledgement: its answer was lost, or opening failed.
     fn open_acknowledged(&self, pending: &[Pending]) {
-        for (scope, state) in self.store.closed_scopes() {
+        for (scope, state) in self.store.removing().closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
             if !is_pending && !is_running && self.store.storage().applied().covers(&scope, state.generation) {
@@ -563,13 +567,13 @@ impl Agent {
         let storage = self.store.storage();
         if !storage.applied().covers(scope, *generation) {
             self.prove_in_fleet(removal)?;
-            self.store.remove(removal)?;
+            self.store.removing().remove(removal)?;
             // That took its time: it may be another ledger by now, with another request of the same generation.
             self.require_no_loss()?;
         }
-        self.store.clear_saved_outline()?;
+        self.store.stand_in_state().clear_saved_outline()?;
         if let Some(membership) = &self.membership {
-            membership.ledger().record_leftovers(storage.identity(), self.store.leftovers()?)?;
+            membership.ledger().record_leftovers(storage.identity(), self.store.removing().leftovers()?)?;
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost: what is no longer pending was recorded, or the ledger has dropped it.
@@ -588,7 +592,7 @@ impl Agent {
         }
         let then =
             "the scope stays closed on that host, which retries by itself, or at once after fencefs retry";
-        self.store.prove_accepted(&removal.scope).map_err(|e| match e.kind() {
+        self.store.removing().prove_scope(&removal.scope).map_err(|e| match e.kind() {
             Kind::UnprovenOwnership | Kind::UnsupportedCleanup => {
                 Error::new(e.kind(), format!("{}: {e} ({then})", e.code()))
             }
@@ -600,7 +604,7 @@ impl Agent {
     /// `is_final` says that the daemon stops.
     pub(super) fn record_tenants(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
-        let tenants = self.store.tenant_names();
+        let tenants = self.store.records().tenant_names();
         if let Err(e) = membership.ledger().record_tenants(self.store.storage().identity(), tenants, is_final)
         {
             log::debug!("cannot tell the fleet of this store's tenants yet: {e}");
@@ -612,13 +616,13 @@ impl Agent {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
             // It goes on at the next start.
-            Err(_) if self.store.is_stopping() => {
+            Err(_) if self.store.removing().is_stopping() => {
                 self.work.lock().running.remove(scope);
                 return;
             }
             Err(e) => {
                 log::error!("removal {generation} of {scope} failed and will be tried again: {e}");
-                self.store.note_removal_failed(scope, generation, e);
+                self.store.removing().note_removal_failed(scope, generation, e);
                 if let Err(e) = self.ledger.note_failure(generation, &e.to_string()) {
                     log::warn!("cannot record the failure of removal {generation}: {e}");
                 }
@@ -647,15 +651,15 @@ impl Agent {
     }
 
     fn collect(&self) {
-        let collected = self.store.collect_trash();
+        let collected = self.store.removing().collect_trash();
         let mut work = self.work.lock();
         work.collecting = false;
-        if !self.store.is_stopping() {
-            self.store.note_work("cannot empty the trash", &collected);
+        if !self.store.removing().is_stopping() {
+            self.store.errors().note_work("cannot empty the trash", &collected);
         }
         match collected {
             Ok(_) => work.collect_after = None,
-            Err(_) if self.store.is_stopping() => {}
+            Err(_) if self.store.removing().is_stopping() => {}
             Err(e) => {
                 log::warn!("cannot yet delete the files of a logical removal: {e}");
                 work.collect_after = Some(Pause::after(work.collect_after));

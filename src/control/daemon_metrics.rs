@@ -11,29 +11,33 @@ use crate::store::{StandInCause, Store};
 pub(super) fn add(m: &mut Metrics, store: &Store) {
     m.gauges("fencefs_build_info", "Always 1; the label has the daemon's version.")
         .sample(&[("version", env!("CARGO_PKG_VERSION"))], 1_u64);
-    m.gauge("fencefs_uptime_seconds", "Time since this daemon opened the store.", store.uptime().as_secs());
+    m.gauge(
+        "fencefs_uptime_seconds",
+        "Time since this daemon opened the store.",
+        store.run_state().uptime().as_secs(),
+    );
     let help =
         "Whether the previous daemon ended without closing the store; 0 after an upgrade or an unmount.";
-    m.gauge("fencefs_unclean_start", help, store.follows_crash());
+    m.gauge("fencefs_unclean_start", help, store.run_state().follows_crash());
     let mut family =
         m.gauges("fencefs_kernel_lacks", "Whether the kernel was found to lack a feature of FUSE.");
     for feature in Feature::ALL {
         family.sample(&[("feature", feature.name())], kernel::lacks(feature));
     }
     let help = "Whether a stand-in serves while the store is being scanned or loaded.";
-    m.gauge("fencefs_store_opening", help, store.opening_store().is_some());
+    m.gauge("fencefs_store_opening", help, store.disk().opening_store().is_some());
     let help = "How many records or keys the current phase of opening the store has handled; otherwise 0.";
-    let progress = store.opening_store().and_then(lock_file::progress_of);
+    let progress = store.disk().opening_store().and_then(lock_file::progress_of);
     m.gauge("fencefs_store_opening_progress", help, progress.map_or(0, |(_, count)| count));
-    let disk = store.disk_status();
+    let disk = store.disk_check().disk_status();
     m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());
-    let in_force = store.stand_in_cause();
+    let in_force = store.disk().stand_in_cause();
     let help = "Whether a stand-in serves for this cause: opening, drive, store, coordinator or daemon.";
     let mut family = m.gauges("fencefs_stand_in", help);
     for cause in StandInCause::ALL {
         family.sample(&[("cause", cause.name())], in_force == Some(cause));
     }
-    if let Some(drive) = store.missing_drive().filter(|_| in_force == Some(StandInCause::Drive)) {
+    if let Some(drive) = store.disk().missing_drive().filter(|_| in_force == Some(StandInCause::Drive)) {
         m.gauges(
             "fencefs_drive_missing",
             "Present, and 1, while a stand-in serves because the drive in the label is missing, has failed or hangs.",
@@ -52,7 +56,7 @@ pub(super) fn add(m: &mut Metrics, store: &Store) {
     // Each series exists from the start, or `increase` would miss its first errors.
     let mut errors =
         BTreeMap::from([libc::EIO, libc::EROFS, libc::ENOSPC, libc::EDQUOT].map(|e| (errno_name(e), 0)));
-    for (errno, count) in store.disk_errors() {
+    for (errno, count) in store.disk_check().disk_errors() {
         *errors.entry(errno_name(errno)).or_default() += count;
     }
     let mut family =

@@ -40,7 +40,8 @@ pub fn execute(
         }
         Command::Epoch { tenant } => {
             asker.tenant(Some(tenant))?;
-            let epoch = store.storage().shown_epoch(tenant, store.home(tenant)?.fence.epoch());
+            let epoch =
+                store.storage().shown_epoch(tenant, store.records().tenant_epoch(tenant)?.fence.epoch());
             Ok(members(json!({ "tenant": tenant.as_str(), "epoch": epoch.0 })))
         }
         Command::Quota { tenant, bytes, reserve, ttl, evict } => {
@@ -48,14 +49,14 @@ pub fn execute(
         }
         Command::Check => {
             of_the_store(asker, "check")?;
-            let faults = [store.check(), store.check_against_disk()?].concat();
+            let faults = [store.tree().check(), store.reporter().check_against_disk()?].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
-            Ok(members(json!({ "keys": store.usage(None).1, "faults": faults })))
+            Ok(members(json!({ "keys": store.quotas().usage(None).1, "faults": faults })))
         }
         Command::Evict { to_percent } => {
             of_the_store(asker, "evict")?;
-            let evicted = store.evict_to_percent(*to_percent);
-            let (used, keys, quota) = store.usage(None);
+            let evicted = store.evicting().evict_to_percent(*to_percent);
+            let (used, keys, quota) = store.quotas().usage(None);
             let reached = u128::from(used) * 100 <= u128::from(quota) * u128::from(*to_percent);
             let mut reply = members(json!({
                 "used_bytes": used,
@@ -146,12 +147,12 @@ fn carry_out(
         Line::Command(command) => execute(removals, facts, asker, command)?,
         Line::QuotaShare(percent) => {
             of_the_store(asker, "a quota in percent")?;
-            removals.store().set_quota(DiskAmount::Percent(*percent))?;
+            removals.store().tenants().set_quota(DiskAmount::Percent(*percent))?;
             quota(removals.store(), asker, None, None, (None, None, None))?
         }
         Line::EndEvents => {
             of_the_store(asker, "ending the event feed")?;
-            removals.store().publish_event(FeedEvent::End);
+            removals.store().events().publish_event(FeedEvent::End);
             Map::new()
         }
         Line::AwaitedRemoval { scope, mode, id, limit } => {
@@ -184,8 +185,8 @@ fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> 
     let is_visible = || asker.tenant.as_ref().is_none_or(|tenant| prefetcher.is_within(tenant));
     match action {
         PrefetchAction::Start { path, bounds } => {
-            let top = asker.tenant.as_ref().map_or(Ok(ROOT), |tenant| store.tenant_node(tenant))?;
-            let at = path.iter().try_fold(top, |dir, name| store.child(dir, name));
+            let top = asker.tenant.as_ref().map_or(Ok(ROOT), |tenant| store.tree().tenant_node(tenant))?;
+            let at = path.iter().try_fold(top, |dir, name| store.records().child(dir, name));
             let at = at.ok_or_else(|| Error::new(Kind::NotFound, "there is no such key or directory"))?;
             prefetcher.start(store, at, *bounds)?;
         }
@@ -270,7 +271,7 @@ fn quota(
     }
     match tenant {
         Some(tenant) if changes => {
-            store.change_tenant_limits(tenant, |limits| {
+            store.tenants().change_tenant_limits(tenant, |limits| {
                 limits.quota_bytes = bytes.map_or(limits.quota_bytes, QuotaValue::bytes);
                 limits.reserve_bytes = reserve.map_or(limits.reserve_bytes, QuotaValue::bytes);
                 limits.ttl_seconds = ttl.map_or(limits.ttl_seconds, TtlValue::seconds);
@@ -295,15 +296,15 @@ fn quota(
                                 MOUNTPOINT 0 (evict to=0 in the control file)";
                 return Err(invalid(sentence));
             }
-            Some(QuotaValue::Bytes(n)) => store.set_quota_bytes(n)?,
+            Some(QuotaValue::Bytes(n)) => store.tenants().set_quota_bytes(n)?,
             Some(QuotaValue::None) => {
                 return Err(invalid("the store always has a quota; give bytes=SIZE"));
             }
             None => {}
         },
     }
-    let (used, keys, bound) = store.usage(tenant);
-    let limits = tenant.map(|tenant| store.tenant_limits(tenant)).transpose()?;
+    let (used, keys, bound) = store.quotas().usage(tenant);
+    let limits = tenant.map(|tenant| store.tree().tenant_limits(tenant)).transpose()?;
     let mut reply = members(json!({
         "tenant": tenant.map(Tenant::as_str),
         "quota_bytes": limits.map_or(Some(bound), |limits| limits.quota_bytes),
@@ -314,7 +315,8 @@ fn quota(
         "keys": keys,
     }));
     if let Some((tenant, now)) = tenant.zip(limits)
-        && let Some(declared) = store.declared_limits(tenant, now).filter(|declared| *declared != now)
+        && let Some(declared) =
+            store.tenants().declared_limits(tenant, now).filter(|declared| *declared != now)
     {
         let mut differing = members(json!({
             "quota_bytes": declared.quota_bytes,
@@ -326,7 +328,7 @@ fn quota(
         reply.insert("declared".into(), differing.into());
     }
     if tenant.is_none() {
-        let (setting, disk_bytes) = store.quota_setting();
+        let (setting, disk_bytes) = store.quotas().quota_setting();
         let percent = if let DiskAmount::Percent(percent) = setting { Some(percent) } else { None };
         reply.extend(members(json!({ "quota_percent": percent, "disk_bytes": disk_bytes })));
     }
@@ -348,7 +350,7 @@ mod tests {
         let ask = |asker: &Requester| execute(&removals, facts, asker, &Command::Check);
         let root = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
         assert_eq!(Value::Object(ask(&root).unwrap()), json!({ "keys": 0, "faults": [] }));
-        removals.store().miscount(Tenant::default_tenant());
+        removals.store().tree().miscount(Tenant::default_tenant());
         let said = Value::Object(ask(&root).unwrap()).to_string();
         assert!(
             said.contains("tenant default has 0 keys with 0 bytes, but the accounting says 1 keys with"),

@@ -31,7 +31,7 @@ pub(crate) fn of(
     let mut stores = match &removals.fleet {
         _ if request.acked.is_empty() => BTreeMap::new(),
         Some(fleet) => fleet.leftovers()?,
-        None => BTreeMap::from([(store.storage().identity(), store.leftovers()?)]),
+        None => BTreeMap::from([(store.storage().identity(), store.removing().leftovers()?)]),
     };
     stores.retain(|storage, _| request.acked.contains(storage));
     let scope = viewer.cloned().map_or_else(|| request.scope.clone(), Scope::Tenant);

@@ -92,7 +92,8 @@ impl Prefetcher {
             burst_began: now,
             buffer: vec![0; READ_BYTES as usize],
         };
-        *self.tenant.lock() = store.home_of(at).ok().filter(|_| at != ROOT).map(|home| home.tenant.clone());
+        *self.tenant.lock() =
+            store.records().tenant_epoch_of(at).ok().filter(|_| at != ROOT).map(|home| home.tenant.clone());
         // Locked until it is reset: the thread must not see the last run's.
         let mut progress = self.progress.lock();
         let spawned =
@@ -135,13 +136,13 @@ struct PacedReader {
 
 impl PacedReader {
     fn run(&mut self, at: NodeId) {
-        let ended = self.store.hottest(at).into_iter().try_for_each(|id| self.read_value(id));
+        let ended = self.store.reader().hottest(at).into_iter().try_for_each(|id| self.read_value(id));
         self.progress.lock().state = ended.break_value().unwrap_or(PrefetchState::Complete);
     }
 
     fn read_value(&mut self, id: NodeId) -> ControlFlow<PrefetchState> {
         self.next_read_bytes()?;
-        let value = match self.store.open_uncounted(id) {
+        let value = match self.store.reader().open_uncounted(id) {
             Ok(Some(value)) => value,
             Ok(None) => return ControlFlow::Continue(()),
             Err(e) => return self.skip(&e),

@@ -79,9 +79,10 @@ impl Removals {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
-        let prepare = |store: &Arc<Store>, _: &dyn Fn()| store.change_back(None, &Outline::default());
+        let prepare =
+            |store: &Arc<Store>, _: &dyn Fn()| store.stand_in_state().change_back(None, &Outline::default());
         let removals = Removals::open_without_keeper(root, settings, coordinator, progress, prepare)?;
-        removals.store.start_keeper()?;
+        removals.store.keeper().start_keeper()?;
         Ok(removals)
     }
 
@@ -138,7 +139,7 @@ impl Removals {
         };
         if let Err(e) = prepare(&store, &catch_up) {
             ledger.leave(store.storage().identity());
-            return store.close().and(Err(e));
+            return store.lifecycle().close().and(Err(e));
         }
         let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
@@ -162,7 +163,7 @@ impl Removals {
         self.agent.stop();
         self.agent.record_tenants(true);
         self.ledger.leave(self.store.storage().identity());
-        self.store.close()
+        self.store.lifecycle().close()
     }
 
     /// Drops in the background what earlier daemons have kept of deleted tenants.
@@ -267,7 +268,7 @@ impl Removals {
     /// Refuses a tenant that no host is known or able to have, and a scope that this host cannot clear.
     fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
         if let Some(tenant) = scope.tenant()
-            && let Err(unknown) = self.store.home(tenant)
+            && let Err(unknown) = self.store.records().tenant_epoch(tenant)
         {
             return match &self.fleet {
                 Some(fleet)
@@ -278,7 +279,7 @@ impl Removals {
                 _ => Err(unknown),
             };
         }
-        if mode == Mode::Physical { self.store.prove_ownership(scope) } else { Ok(()) }
+        if mode == Mode::Physical { self.store.removing().prove_ownership(scope) } else { Ok(()) }
     }
 
     /// A request, in its state of now.
@@ -316,9 +317,9 @@ impl Removals {
     /// What this storage's removal for a request has done so far: the records that it deleted, and, where a legacy directory is
     /// attached, how many entries there are no records, which none takes.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
-        let deleted = self.store().removed_records(&request.scope, request.generation);
+        let deleted = self.store().removing().removed_records(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
-        if let Some(left) = self.store().left_alone().filter(|_| request.scope == Scope::Global) {
+        if let Some(left) = self.store().recovery().left_alone().filter(|_| request.scope == Scope::Global) {
             done.insert("left_alone".into(), left.into());
         }
         done
@@ -346,7 +347,7 @@ impl Removals {
         let outcomes = self.outcomes();
         loop {
             // An attempt of an earlier start says nothing of this one.
-            let state = self.store.status().state;
+            let state = self.store.reporter().status().state;
             if state == "ready" {
                 return Ok(());
             }
@@ -384,7 +385,7 @@ impl Removals {
     pub fn poll(&self, storage: Uuid) -> Result<Vec<Pending>> {
         let mut pending = self.ledger.poll(storage)?;
         if storage == self.store.storage().identity() {
-            for (scope, closed) in self.store.closed_scopes() {
+            for (scope, closed) in self.store.removing().closed_scopes() {
                 if !pending.iter().any(|p| p.scope == scope) {
                     let mode = self.mode_of(&scope, closed.generation)?;
                     pending.push(Pending { scope, generation: closed.generation, mode });
@@ -493,9 +494,9 @@ impl Removals {
 fn accept_requested(store: &Store, ledger: &dyn Ledger) -> Result<()> {
     let mut standing = ledger.standing(store.storage().identity())?;
     store.storage().require_no_loss(ledger, &standing)?;
-    store.storage().follow(ledger, &mut standing, || Ok(store.tenant_names()))?;
+    store.storage().follow(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
     for removal in &standing.pending {
-        store.accept_removal(removal);
+        store.removing().accept_removal(removal);
     }
     Ok(())
 }

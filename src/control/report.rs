@@ -83,10 +83,11 @@ pub struct MountFacts {
 pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> Result<Map<String, Value>> {
     let store = removals.store();
     let of_store = match tenant {
-        Some(tenant) => store.status_of(tenant)?,
-        None => store.status(),
+        Some(tenant) => store.reporter().status_of(tenant)?,
+        None => store.reporter().status(),
     };
-    let (counts, disk, steps) = (store.tenant_counts(&of_store), store.disk_status(), long_step::advancing());
+    let (counts, disk, steps) =
+        (store.reporter().tenant_counts(&of_store), store.disk_check().disk_status(), long_step::advancing());
     let (directories, directory_bytes) = directories(&counts);
     let names = of_store.tenants.iter().map(|tenant| tenant.name.as_str());
     let busy = names.filter(|name| steps.iter().any(|it| it.is_for(name)));
@@ -95,7 +96,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     // The lock must not be held while the rest is gathered.
     let serving = removals.serving.lock().clone();
     let status = Status {
-        served: Some(store.served(&of_store, &counts, tenant.is_some())),
+        served: Some(store.reporter().served(&of_store, &counts, tenant.is_some())),
         name: "fencefs".to_owned(),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         debug_build: cfg!(debug_assertions),
@@ -121,7 +122,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
             .collect(),
         hits: Some(of_store.hits),
         misses: of_store.misses,
-        sizing: Some(store.sizing(tenant)),
+        sizing: Some(store.hits().sizing(tenant)),
         evict: Some(of_store.evict.to_owned()),
         evicted_keys: Some(of_store.evicted_keys),
         evictions: of_store.evictions.into_iter().map(|(reason, n)| (reason.to_owned(), n)).collect(),
@@ -130,9 +131,9 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         disk_error_ms: disk.failure.as_ref().map(|failure| failure.since_ms),
         disk_error: disk.failure.map(|failure| failure.cause),
         disk_failures: disk.failures,
-        missing_drive: store.missing_drive().map(|drive| drive.path.clone()),
+        missing_drive: store.disk().missing_drive().map(|drive| drive.path.clone()),
         stand_in: stand_in_reason(store, tenant.is_none()),
-        stand_in_cause: store.stand_in_cause().map(|cause| cause.name().to_owned()),
+        stand_in_cause: store.disk().stand_in_cause().map(|cause| cause.name().to_owned()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
         options: Some(options(removals, tenant.is_some())),
@@ -155,8 +156,12 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
 
 /// Why a stand-in serves, if one does. A tenant is not told how many keys the others have.
 pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
-    let Some(opening) = store.opening_store() else {
-        return store.missing_drive().and(store.disk_status().failure).map(|failure| failure.cause);
+    let Some(opening) = store.disk().opening_store() else {
+        return store
+            .disk()
+            .missing_drive()
+            .and(store.disk_check().disk_status().failure)
+            .map(|failure| failure.cause);
     };
     let progress = lock_file::progress_of(opening).filter(|_| shows_counts);
     let progress = progress.map(|(phase, count)| format!(" ({phase}: {count})")).unwrap_or_default();
@@ -184,7 +189,7 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
         reserve_bytes: tenant.reserve_bytes,
         ttl_seconds: tenant.ttl_seconds,
         evict: tenant.evict.to_owned(),
-        misfit: store.misfit_of(tenant),
+        misfit: store.reporter().misfit_of(tenant),
         hits: counts.hits,
         misses: counts.misses,
         read_bytes: Some(counts.traffic.read_bytes),
@@ -366,8 +371,8 @@ pub fn pending(pending: &Pending) -> Map<String, Value> {
 
 /// The metrics, in the Prometheus text format; for a tenant's own control directory without those of others.
 pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> String {
-    let (mut status, counters) = (removals.store().status(), &removals.store().counters);
-    let (directories, directory_bytes) = directories(&removals.store().tenant_counts(&status));
+    let (mut status, counters) = (removals.store().reporter().status(), &removals.store().counters);
+    let (directories, directory_bytes) = directories(&removals.store().reporter().tenant_counts(&status));
     status.tenants.retain(|t| tenant.is_none_or(|own| t.name == own.as_str()));
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     let mut m = Metrics::default();
@@ -379,7 +384,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
         status.staged_bytes,
     );
     let help = "Bytes promised to open files of tenants that never evict, not yet counted as used.";
-    m.gauge("fencefs_granted_bytes", help, removals.store().granted_bytes());
+    m.gauge("fencefs_granted_bytes", help, removals.store().reporter().granted_bytes());
     let help = "Allocated bytes of deleted files that are still open.";
     m.gauge("fencefs_unlinked_bytes", help, facts.unlinked_bytes);
     m.gauge("fencefs_pinned_bytes", "Bytes of pinned values, which are never evicted.", status.pinned_bytes);

@@ -7,7 +7,7 @@ use crate::store::sizing::Estimates;
 
 /// Adds the metrics of the store and its tenants; for a tenant's own control directory, of that tenant alone.
 pub(super) fn add(m: &mut Metrics, store: &Store, only: Option<&Tenant>) {
-    let report = store.sizing(only);
+    let report = store.hits().sizing(only);
     let help = "Whether there was enough traffic to estimate hit ratios at other quotas.";
     m.gauge("fencefs_sizing_ready", help, report.whole.hit_ratio.is_some());
     let help = "Estimated hits as a share of hits and puts, if all quotas were multiplied by the factor.";

@@ -127,11 +127,11 @@ pub(crate) enum Treatment {
 
 /// Looks a request up in the table. A real store serves everything.
 pub(crate) fn treatment(store: &Store, asked: Asked<'_>, subject: Subject) -> Treatment {
-    let drive = store.missing_drive();
+    let drive = store.disk().missing_drive();
     let (in_scan, without_drive) = row(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
     match drive {
         Some(_) => without_drive,
-        None if store.is_stand_in() => in_scan,
+        None if store.disk().is_stand_in() => in_scan,
         None => Treatment::Serve,
     }
 }
@@ -196,7 +196,7 @@ fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Tr
 
 /// The error of a command that needs the store.
 pub(super) fn needs_store(store: &Store) -> Error {
-    let why = match store.missing_drive() {
+    let why = match store.disk().missing_drive() {
         Some(drive) if drive.cause() != StandInCause::Drive => format!(
             "the mount serves {}; a stand-in cannot do this, so repeat it once the store serves (fencefs doctor names the cure)",
             drive.cause().circumstance()

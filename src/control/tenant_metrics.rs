@@ -6,7 +6,7 @@ use crate::store::status::{DISK_FAILED, StoreStatus, TenantCounts, TenantStatus}
 
 /// Adds the metrics of the tenants that `status` lists.
 pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
-    let counts = store.tenant_counts(status);
+    let counts = store.reporter().tenant_counts(status);
     let of_status = |family: Family<'_>, value: fn(&TenantStatus) -> u64| {
         by_tenant(family, status, status.tenants.iter().map(value));
     };

@@ -77,12 +77,12 @@ fn comes_to_rest(fs: &Arc<Fs>) -> bool {
     fs.publish_all_deferred();
     fs.workers.settle(PATIENCE);
     for _ in 0..WATCH_ROUNDS {
-        fs.store.sample_writes();
+        fs.store.watch().sample_writes();
         if !all_threads_sleep_by(deadline) {
             return false;
         }
     }
-    fs.store.hasten_keeper();
+    fs.store.keeper().hasten_keeper();
     all_threads_sleep_by(deadline)
 }
 

@@ -119,7 +119,7 @@ impl InHand<'_> {
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
     fn note_new_name(&self, who: Caller, name: &RequestName, how: NewName) {
         if let Ok(NamedEntry { at, .. }) = self.named(who, name) {
-            self.store.note_new_name(who.tid, at.dir, &at.name, how);
+            self.store.hits().note_new_name(who.tid, at.dir, &at.name, how);
         }
     }
 
@@ -127,7 +127,7 @@ impl InHand<'_> {
     fn make_entry(&self, locked: Locked, at: RequestName, what: NewEntry, mode: NewMode, reply: ReplyEntry) {
         self.note_new_name(locked.who, &at, NewName::Exclusive);
         let backlog = matches!(what, NewEntry::Directory)
-            .then(|| self.store.backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
+            .then(|| self.store.mover().backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
         let plan = self.plan_names(locked, &[&at]);
         let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &at, &what, mode);
         self.schedule_locked(locked, backlog.flatten(), plan, reply, run, send);
@@ -335,7 +335,7 @@ impl Filesystem for Dispatcher {
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        let backlog = fs.store.backlog_of_rename(from.into(), to.into(), is_exchange);
+        let backlog = fs.store.mover().backlog_of_rename(from.into(), to.into(), is_exchange);
         let mut plan = fs.plan_names(locked, &[&old, &new]);
         let deferred = if is_exchange { None } else { fs.take_renamed(&mut plan, locked.who, from) };
         let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
@@ -409,7 +409,7 @@ impl Filesystem for Dispatcher {
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         fs.note_new_name(locked.who, &name, how);
         fs.note_created(locked.who, &name);
-        fs.store.note_value_created(locked.who.tid);
+        fs.store.namespace().note_value_created(locked.who.tid);
         let later = Arc::clone(&fs);
         let create = move |reply| later.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
         fs.create_behind_gate(locked, reply, create);
@@ -429,7 +429,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Create, parent);
         screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
         let (later, locked) = (Arc::clone(&fs), fs.creator(req, parent, owner));
-        fs.store.note_value_created(locked.who.tid);
+        fs.store.namespace().note_value_created(locked.who.tid);
         fs.gate.pass(locked.who, Waiter::Open, reply, ReplyCreate::error, move |reply| {
             later.tmpfile(locked, NewMode { mode, umask }, Flags(flags), reply)
         });
@@ -568,7 +568,7 @@ impl Filesystem for Dispatcher {
         let later = Arc::clone(&fs);
         fs.on_pool(Work::Change, reply, move |_| {
             later.publish_all_deferred();
-            later.store.sync_names()
+            later.store.horizon().sync_names()
         });
     }
 

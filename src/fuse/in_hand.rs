@@ -43,7 +43,7 @@ impl Fs {
             Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
             _ => self.inodes.node(ino).ok()?,
         };
-        self.store.home_of(node).ok().map(|home| home.number)
+        self.store.records().tenant_epoch_of(node).ok().map(|home| home.number)
     }
 }
 

@@ -57,7 +57,7 @@ impl Fs {
             kernel::note_missing(kernel::Feature::Passthrough);
         }
         let offered = self.settings.passthrough != Passthrough::Off
-            && passthrough::negotiate(config, self.store.is_stacked());
+            && passthrough::negotiate(config, self.store.disk().is_stacked());
         self.passthrough.store(offered, std::sync::atomic::Ordering::Relaxed);
     }
 }

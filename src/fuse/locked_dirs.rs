@@ -253,11 +253,11 @@ impl Fs {
         let (fs, mut then) = (Arc::clone(self), Some(then));
         let attempt = move |is_last: bool| {
             let is_cleared = match &mut obstacle {
-                Obstacle::Fence(dir) => !fs.inodes.node(*dir).is_ok_and(|dir| fs.store.is_fenced(dir)),
+                Obstacle::Fence(dir) => !fs.inodes.node(*dir).is_ok_and(|dir| fs.store.tree().is_fenced(dir)),
                 // After an error the request itself meets it.
                 Obstacle::Backlog(backlog) => {
                     fs.workers.fences().change();
-                    fs.store.work_off(backlog).unwrap_or(true)
+                    fs.store.mover().work_off(backlog).unwrap_or(true)
                 }
             };
             let stage = if is_cleared { Stage::Walking } else { Stage::TimedOut };

@@ -141,7 +141,7 @@ impl Fs {
 
     /// Whether `.fencefs` is the reserved name in this directory.
     fn reserves(&self, parent: NodeId, name: &[u8]) -> bool {
-        name == RESERVED && (parent == self.inodes.top() || self.store.is_tenant_dir(parent))
+        name == RESERVED && (parent == self.inodes.top() || self.store.records().is_tenant_dir(parent))
     }
 
     /// Refuses changes of the reserved name.

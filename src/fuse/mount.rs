@@ -195,7 +195,7 @@ impl Fs {
             locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
-            stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
+            stand_in: store.disk().is_stand_in().then(super::stand_in::StandIn::new),
             held: Default::default(),
             backings: Default::default(),
             idmap: Idmap::default(),
@@ -272,9 +272,9 @@ impl Mount {
         let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {
-            Some(tenant) => store.tenant_node(tenant).or_else(|_| {
+            Some(tenant) => store.tree().tenant_node(tenant).or_else(|_| {
                 let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-                store.make_tenant(tenant.as_str().as_bytes(), 0o755, uid, gid)
+                store.tenants().make_tenant(tenant.as_str().as_bytes(), 0o755, uid, gid)
             })?,
             None => ROOT,
         };
@@ -368,7 +368,7 @@ impl Mount {
             return Ok(());
         }
         let tried = if self.fs.is_passthrough() {
-            let file = self.fs.store.probe_file()?;
+            let file = self.fs.store.writer().probe_file()?;
             match self.fs.backings.get() {
                 Some(backings) => backings.try_file(&self.session, &file),
                 None => passthrough::try_file(&self.session, &file),

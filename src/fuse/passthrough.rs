@@ -71,9 +71,12 @@ pub(super) fn will_work(store: &Store) -> bool {
         let device = device::open_device()?;
         let _mount = mounts::detached(&device, store.path(), &MountSettings::default())
             .map_err(|e| Error::os("cannot mount", e))?;
-        let trial = Trial { is_store_stacked: store.is_stacked() };
+        let trial = Trial { is_store_stacked: store.disk().is_stacked() };
         let session = Session::from_fd(trial, device, SessionACL::Owner, Config::default());
-        try_file(session.map_err(|e| Error::os("cannot answer the kernel", e))?, &store.probe_file()?)
+        try_file(
+            session.map_err(|e| Error::os("cannot answer the kernel", e))?,
+            &store.writer().probe_file()?,
+        )
     };
     tried().inspect_err(|e| log::debug!("a trial of passthrough failed: {e}")).is_ok()
 }

@@ -24,7 +24,7 @@ pub(in crate::fuse) fn report_errors_to(store: &Arc<Store>) {
 /// The errno of an error. An error of the disk is also reported to the store.
 pub(in crate::fuse) fn errno(e: &Error) -> Errno {
     if let Some(store) = e.is_of_disk().then(|| STORE.lock().upgrade()).flatten() {
-        store.note_disk_error(e);
+        store.disk_check().note_disk_error(e);
     }
     Errno::from_i32(e.errno())
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::config::{DiskAmount, StoreSettings};
+use crate::config::StoreSettings;
 use crate::error::{Error, Result};
 use crate::key::{Key, RecordKind, Tenant};
 use crate::ledger::{Pending, StorageFile};
@@ -38,14 +38,12 @@ use crate::store::moving::RecordMover;
 use crate::store::namespace::Namespace;
 use crate::store::open_writes::Writes;
 use crate::store::quotas::Quotas;
-use crate::store::quotas::size::MountSizes;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::records::open::OpenValue;
 use crate::store::records::tenant_limits::TenantLimits;
 use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
-use crate::store::removal::deleted_tenants::BaselineOwner;
 use crate::store::removal::remove::{ForgetNames, Removal, ScopeState};
 use crate::store::report::errors::Errors;
 use crate::store::report::events::Events;
@@ -68,44 +66,44 @@ use crate::store::{Event, Outline};
 
 /// An open store.
 pub struct Store {
-    pub(super) lifecycle: Arc<Lifecycle>,
-    pub(super) keeper: Arc<Keeper>,
-    pub(super) reporter: Arc<Reporter>,
-    pub(super) importer: Arc<Importer>,
-    pub(super) recovery: Arc<Recovery>,
-    pub(super) stand_in_state: Arc<StandInState>,
-    pub(super) disk_check: Arc<DiskCheck>,
-    pub(super) namespace: Arc<Namespace>,
-    pub(super) tenants: Arc<Tenants>,
-    pub(super) writer: Arc<ValueWriter>,
-    pub(super) watch: Arc<WriteWatch>,
-    pub(super) survivors: Arc<Survivors>,
-    pub(super) editor: Arc<ValueEditor>,
-    pub(super) attributes: Arc<AttributeWriter>,
-    pub(super) mover: Arc<RecordMover>,
-    pub(super) reader: Arc<ValueReader>,
-    pub(super) hits: Arc<HitCounter>,
-    pub(super) tree: Arc<KeyTree>,
-    pub(super) removing: Arc<Removing>,
-    pub(super) capacity: Arc<Capacity>,
-    pub(super) evicting: Arc<Evicting>,
-    pub(super) lifetimes: Arc<Lifetimes>,
-    pub(super) meter: Arc<SpaceMeter>,
-    pub(super) quotas: Arc<Quotas>,
-    pub(super) records: Arc<Records>,
-    pub(super) disk: Arc<Disk>,
-    pub(super) horizon: Arc<Horizon>,
-    pub(super) index: Arc<Checked>,
-    pub(super) writes: Arc<Writes>,
-    pub(super) events: Arc<Events>,
-    pub(super) errors: Arc<Errors>,
-    pub(super) sizing: Arc<Sizing>,
-    pub(super) run_state: Arc<RunState>,
-    pub(super) settings: Arc<StoreSettings>,
+    lifecycle: Arc<Lifecycle>,
+    keeper: Arc<Keeper>,
+    reporter: Arc<Reporter>,
+    importer: Arc<Importer>,
+    recovery: Arc<Recovery>,
+    stand_in_state: Arc<StandInState>,
+    disk_check: Arc<DiskCheck>,
+    namespace: Arc<Namespace>,
+    tenants: Arc<Tenants>,
+    writer: Arc<ValueWriter>,
+    watch: Arc<WriteWatch>,
+    survivors: Arc<Survivors>,
+    editor: Arc<ValueEditor>,
+    attributes: Arc<AttributeWriter>,
+    mover: Arc<RecordMover>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    capacity: Arc<Capacity>,
+    evicting: Arc<Evicting>,
+    lifetimes: Arc<Lifetimes>,
+    meter: Arc<SpaceMeter>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    index: Arc<Checked>,
+    writes: Arc<Writes>,
+    events: Arc<Events>,
+    errors: Arc<Errors>,
+    sizing: Arc<Sizing>,
+    run_state: Arc<RunState>,
+    settings: Arc<StoreSettings>,
     /// Counters since the store was opened.
     pub counters: Counters,
     /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
-    pub(super) root: Arc<StoreRoot>,
+    root: Arc<StoreRoot>,
 }
 
 tables!(Store { tenants, survivors, hits, removing, evicting, lifetimes, quotas, records, disk, index, writes, errors, sizing } except { lifecycle, keeper, reporter, importer, recovery, stand_in_state, disk_check, namespace, writer, watch, editor, attributes, mover, reader, tree, capacity, meter, horizon, settings, root });
@@ -124,7 +122,7 @@ impl HasCounters for Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        self.stop_keeper();
+        self.lifecycle.stop_keeper();
         self.disk.join_read_ahead();
     }
 }
@@ -139,9 +137,9 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_keeper(root, settings, pending, progress)?;
-        store.change_back(None, &Outline::default())?;
-        store.removing().count_old_trash();
-        store.start_keeper()?;
+        store.stand_in_state.change_back(None, &Outline::default())?;
+        store.removing.count_old_trash();
+        store.keeper.start_keeper()?;
         Ok(store)
     }
 
@@ -287,7 +285,7 @@ impl Store {
             root: base.root,
         });
         base.counters.bind(&store);
-        store.start(opening.stop, opening.has_room, progress)?;
+        store.lifecycle.start(opening.stop, opening.has_room, progress)?;
         Ok(store)
     }
 }
@@ -464,22 +462,7 @@ impl Store {
     /// [`UnsupportedCleanup`](crate::error::Kind::UnsupportedCleanup), with the path;
     /// [`UnknownTenant`](crate::error::Kind::UnknownTenant).
     pub fn prove_ownership(&self, scope: &Scope) -> Result<()> {
-        self.removing().prove_ownership(scope)
-    }
-
-    /// Like [`Store::prove_ownership`], for a request that cannot be refused any more. The tenant need not exist here.
-    pub(crate) fn prove_accepted(&self, scope: &Scope) -> Result<()> {
-        self.removing().prove_scope(scope)
-    }
-
-    /// Counts the files that no removal deletes.
-    pub(crate) fn leftovers(&self) -> Result<crate::ledger::Leftovers> {
-        self.removing().leftovers()
-    }
-
-    /// Drops the ledger's rows of deleted tenants, except those of the latest ones.
-    pub(crate) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
-        self.removing().drop_deleted_tenants(owner)
+        self.removing.prove_ownership(scope)
     }
 
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
@@ -488,17 +471,17 @@ impl Store {
     /// The keys are hidden by closing their tenants' fences (`Index::is_hidden`), so the call cannot fail.
     /// It visits every key of the scope, unless the kernel can drop all its cached names at once.
     pub fn accept_removal(&self, removal: &Removal) {
-        self.removing().accept_removal(removal)
+        self.removing.accept_removal(removal)
     }
 
     /// Returns whether this removal, or a later one of its scope, is accepted and unfinished.
     pub fn has_accepted(&self, removal: &Removal) -> bool {
-        self.removing().has_accepted(removal)
+        self.removing.has_accepted(removal)
     }
 
     /// Sets the callback that invalidates cached names when a removal is accepted.
     pub fn on_accepted(&self, forget_names: ForgetNames) {
-        self.removing().on_accepted(forget_names)
+        self.removing.on_accepted(forget_names)
     }
 
     /// Makes one attempt to carry out a removal. The call may be repeated, even after a restart. The removal's tenants
@@ -508,90 +491,80 @@ impl Store {
     /// Any disk error, with the path; the scope then stays closed and its usage counted.
     /// [`Busy`](crate::error::Kind::Busy) if the store is being closed.
     pub fn remove(&self, removal: &Removal) -> Result<()> {
-        self.removing().remove(removal)
+        self.removing.remove(removal)
     }
 
     /// Lets clients use a scope's tenants again, under their new epoch. Call it once the removal is acknowledged. The
     /// scope stays closed if a later removal of it is unfinished.
     pub fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
-        self.removing().open_scope(scope, generation)
+        self.removing.open_scope(scope, generation)
     }
 
     /// Records in the status that an attempt at a removal failed. The scope counts as closed until the
     /// removal succeeds, even if the attempt failed before it closed the fence.
     pub fn note_removal_failed(&self, scope: &Scope, generation: Generation, error: &Error) {
-        self.removing().note_removal_failed(scope, generation, error)
+        self.removing.note_removal_failed(scope, generation, error)
     }
 
     /// The scopes that unfinished removals keep closed, each with its state.
     pub fn closed_scopes(&self) -> Vec<(Scope, ScopeState)> {
-        self.removing().closed_scopes()
+        self.removing.closed_scopes()
     }
 
     /// The state of a scope that a removal keeps closed; `None` if the scope is open.
     pub fn scope_state(&self, scope: &Scope) -> Option<ScopeState> {
-        self.removing().scope_state(scope)
+        self.removing.scope_state(scope)
     }
 
     /// The number of records that the removal of this scope and generation has deleted so far.
     pub fn removed_records(&self, scope: &Scope, generation: Generation) -> u64 {
-        self.removing().removed_records(scope, generation)
+        self.removing.removed_records(scope, generation)
     }
 
     /// Deletes the files in the trash, and returns whether there were any. Logical removals and interrupted removals
     /// leave such files. The trash of an unfinished removal is skipped, because that removal deletes its own trash.
     pub fn collect_trash(&self) -> Result<bool> {
-        self.removing().collect_trash()
+        self.removing.collect_trash()
     }
 
     /// Makes removals and other long walks stop early, because the store is about to be closed.
     pub fn stop_removals(&self) {
-        self.removing().stop_removals()
+        self.removing.stop_removals()
     }
 
     /// Returns whether [`Store::stop_removals`] was called.
     pub fn is_stopping(&self) -> bool {
-        self.removing().is_stopping()
+        self.removing.is_stopping()
     }
 
     /// Evicts until usage is at most `percent` of the quota, for the control file's `evict`. Returns the
     /// number of evicted keys.
     pub fn evict_to_percent(&self, percent: u8) -> u64 {
-        self.evicting().evict_to_percent(percent)
-    }
-
-    /// Applies a mount's `--size` and `--min-free`, and the quota that it has kept.
-    pub(crate) fn set_mount_sizes(&self, sizes: MountSizes) {
-        self.quotas().set_mount_sizes(sizes)
-    }
-
-    /// The quota as it was given, and the size of the filesystem that a share refers to.
-    pub(crate) fn quota_setting(&self) -> (DiskAmount, u64) {
-        self.quotas().quota_setting()
+        self.evicting.evict_to_percent(percent)
     }
 
     /// Checks that there is room for a staged value to grow to `bytes`.
     #[deprecated(note = "the store checks the room for a staged value itself")]
     pub fn room_to_stage(&self, bytes: u64) -> Result<()> {
-        self.capacity().room_to_stage(bytes)
+        self.capacity.room_to_stage(bytes)
     }
 
     /// Checks that there is room for a value that is edited in place to grow to offset `end`. If there is no room, the
     /// call fails, and a value that would outgrow the quota is evicted.
     pub fn room_to_edit(&self, id: NodeId, file: &File, end: u64) -> Result<()> {
-        self.capacity().room_to_edit(id, file, end, false)
+        self.capacity.room_to_edit(id, file, end, false)
     }
 
     /// Checks that a value has survived being edited in place. If an edit made the value outgrow the quota, evicts the
     /// value and fails with [`NoSpace`](crate::error::Kind::NoSpace).
     pub fn keeps_edit(&self, id: NodeId) -> Result<()> {
-        self.capacity().keeps_edit(id)
+        self.capacity.keeps_edit(id)
     }
 
     /// Returns whether a node's tenant never evicts, so that [`Store::grant`] must be called before its file
     /// grows.
     pub fn needs_grant(&self, id: NodeId) -> bool {
-        self.capacity().needs_grant(id)
+        self.capacity.needs_grant(id)
     }
 
     /// Promises disk space to a file that is open for writing: enough to reach offset `end`, or the file's current length
@@ -601,7 +574,7 @@ impl Store {
     /// [`TenantQuota`](crate::error::Kind::TenantQuota); [`NoSpace`](crate::error::Kind::NoSpace) if the
     /// store or its disk has no room.
     pub fn grant(&self, id: NodeId, file: &File, end: u64) -> Result<bool> {
-        self.capacity().grant(id, file, end)
+        self.capacity.grant(id, file, end)
     }
 
     /// Calls `truncate` to set the length of a file that is open for writing, and adjusts the file's grant of
@@ -613,116 +586,100 @@ impl Store {
         size_bytes: u64,
         truncate: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        self.capacity().resize(id, file, size_bytes, truncate)
+        self.capacity.resize(id, file, size_bytes, truncate)
     }
 
     /// The store's quota in bytes.
     pub fn quota_bytes(&self) -> u64 {
-        self.quotas().quota_bytes()
+        self.quotas.quota_bytes()
     }
 
     /// The most bytes that one value may allocate, which is as much as eviction can free.
     #[deprecated(note = "the store refuses a larger value itself; see `Store::quota_bytes`")]
     pub fn largest_value_bytes(&self) -> u64 {
-        self.meter().largest_value_bytes()
+        self.meter.largest_value_bytes()
     }
 
     /// Returns whether keys would have to be evicted before another `bytes` can be published.
     pub fn must_evict_for(&self, bytes: u64) -> bool {
-        self.quotas().must_evict_for(bytes)
+        self.quotas.must_evict_for(bytes)
     }
 
     /// Updates usage with the blocks that a published value occupies now.
     pub fn recount(&self, id: NodeId, file: &File) -> Result<()> {
-        self.meter().recount(id, file)
+        self.meter.recount(id, file)
     }
 
     /// The time at which a linked value expires; `None` if it has no time to live.
     pub fn deadline(&self, id: NodeId) -> Option<Timespec> {
-        self.lifetimes().deadline(id)
+        self.lifetimes.deadline(id)
     }
 
     /// The time until a linked value expires; `None` if it has no time to live.
     pub fn time_left(&self, id: NodeId) -> Option<Duration> {
-        self.lifetimes().time_left(id)
+        self.lifetimes.time_left(id)
     }
 
     /// Returns whether a linked value has expired. Lookups miss such a value until the keeper deletes it.
     pub fn has_expired(&self, id: NodeId) -> bool {
-        self.lifetimes().has_expired(id)
+        self.lifetimes.has_expired(id)
     }
 
     /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own
     /// time to live before.
     pub fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
-        self.lifetimes().set_ttl_of(file, seconds)
+        self.lifetimes.set_ttl_of(file, seconds)
     }
 
     /// Returns the allocated bytes, the number of keys and the quota of one tenant, or of the whole store for
     /// `None`.
     pub fn usage(&self, tenant: Option<&Tenant>) -> (u64, u64, u64) {
-        self.quotas().usage(tenant)
-    }
-
-    /// Checks a write to the file of a staged value, and gets a grant for it if its tenant needs one.
-    pub(crate) fn room_to_write_staged(
-        &self,
-        id: NodeId,
-        file: &File,
-        offset: u64,
-        bytes: u64,
-    ) -> Result<()> {
-        self.capacity().room_to_write_staged(id, file, offset, bytes)
+        self.quotas.usage(tenant)
     }
 
     /// Finds the node of a key: a value, or the directory with that path.
     pub fn find_key(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
-        self.records().find_key(tenant, key)
+        self.records.find_key(tenant, key)
     }
 
     /// Returns whether a linked value is served from the attached directory.
     pub fn is_attached(&self, id: NodeId) -> bool {
-        self.records().is_attached(id)
+        self.records.is_attached(id)
     }
 
     /// Finds the entry `name` of a directory, without counting a reference to it.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        self.records().child(parent, name)
+        self.records.child(parent, name)
     }
 
     /// A node's parent directory and name; for an unlinked node, the last ones that it had.
     pub fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
-        self.records().last_place(id)
+        self.records.last_place(id)
     }
 
     /// Returns whether a node, linked or not, is a directory.
     pub fn is_directory(&self, id: NodeId) -> bool {
-        self.records().is_directory(id)
+        self.records.is_directory(id)
     }
 
     /// Returns whether a node is the top directory of a tenant.
     pub fn is_tenant_dir(&self, id: NodeId) -> bool {
-        self.records().is_tenant_dir(id)
-    }
-
-    /// Returns whether a node is an implied directory: one that has no record and exists only through the keys below it.
-    pub(crate) fn is_implied(&self, id: NodeId) -> bool {
-        self.records().is_implied(id)
+        self.records.is_tenant_dir(id)
     }
 
     /// The current epoch of a tenant, with its directory and fence.
     pub fn home(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
-        self.records().tenant_epoch(tenant)
+        self.records.tenant_epoch(tenant)
     }
 
     /// The current epoch of the tenant that a node belongs to, with its directory and fence.
     pub fn home_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
-        self.records().tenant_epoch_of(id)
+        self.records.tenant_epoch_of(id)
     }
 
     /// Returns whether a linked node has a pin without an end.
     pub fn is_pinned(&self, id: NodeId) -> bool {
-        self.records().is_pinned(id)
+        self.records.is_pinned(id)
     }
 
     /// Returns whether a completely written value must be synced before it is published.
@@ -756,17 +713,6 @@ impl Store {
     /// Notes that records of the store may have ACLs from now on. The note persists across restarts.
     pub fn note_acls(&self) {
         self.disk.note_acls();
-    }
-
-    /// Returns whether the last free-space check found so much room on the disk that metadata can be changed without
-    /// evicting first.
-    pub(crate) fn has_ample_room(&self) -> bool {
-        self.disk.has_ample_room()
-    }
-
-    /// Returns whether any key may have a time to live.
-    pub(crate) fn has_ttls(&self) -> bool {
-        self.lifetimes().ttls().is_used()
     }
 
     /// Records a background error, which the status shows as the last error.

@@ -245,8 +245,8 @@ impl Daemon<'_> {
             files: limits.files,
         };
         limits.tenants.apply(self.store(), false)?;
-        self.store().set_mount_sizes(limits.sizes);
-        self.store().start_keeper()?;
+        self.store().quotas().set_mount_sizes(limits.sizes);
+        self.store().keeper().start_keeper()?;
         if self.args.handed.is_some() {
             in_place.files.keep();
         }

@@ -90,14 +90,14 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
         return Some(format!("another drive was mounted at {}", drive.path.display()));
     }
     // An open store has its own prober. Either wait lasts for as long as the drive hangs.
-    if writes && !store.is_some_and(Store::await_probe) {
+    if writes && !store.is_some_and(|store| store.disk_check().await_probe()) {
         drop(StoreRoot::probe_disk(&drive.store));
     }
     let store = store?;
-    if let Err(e) = store.require_parts() {
+    if let Err(e) = store.disk_check().require_parts() {
         return Some(format!("{DAMAGED_STORE}{e}"));
     }
-    let failure = store.disk_status().failure?;
+    let failure = store.disk_check().disk_status().failure?;
     let has_lasted = Timespec::now().millis().abs_diff(failure.since_ms) >= FAILURE_MS;
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
@@ -111,12 +111,15 @@ pub(super) fn await_return(
     parent: Option<Arc<Ready>>,
 ) -> Result<()> {
     let tell = move |cause: StandInCause| parent.iter().for_each(|parent| parent.stand_in(cause.name()));
-    stand_in.stand_in_cause().into_iter().for_each(&tell);
+    stand_in.disk().stand_in_cause().into_iter().for_each(&tell);
     let supervisor = supervised::supervisor()?;
     let stand_in = Arc::downgrade(stand_in);
     let note = move |cause, why: &str| {
         let stand_in = stand_in.upgrade();
-        stand_in.as_ref().and_then(|it| it.missing_drive()).is_some_and(|drive| drive.note_cause(cause, why))
+        stand_in
+            .as_ref()
+            .and_then(|it| it.disk().missing_drive())
+            .is_some_and(|drive| drive.note_cause(cause, why))
     };
     let report = move |cause: StandInCause, why: &str| {
         if note(cause, why) {

@@ -48,7 +48,7 @@ impl OnSignal {
     }
 
     fn is_interim(&self) -> bool {
-        self.in_place.store.opening_store().is_some()
+        self.in_place.store.disk().opening_store().is_some()
     }
 
     fn hand_over(&self) {

@@ -57,13 +57,13 @@ impl StandIn {
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.stand_in_for(MissingDrive::new(
+        store.disk().stand_in_for(MissingDrive::new(
             drive.display().to_string(),
             cause,
             why.to_owned(),
             !outline.is_empty(),
         ));
-        if let Err(e) = store.adopt_outline(outline, is_new) {
+        if let Err(e) = store.stand_in_state().adopt_outline(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
@@ -79,17 +79,17 @@ impl StandIn {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         let ledger = StoreRoot::removals_of(path)?;
-        store.stand_in_while_opening(path, &ledger, has_attached)?;
+        store.stand_in_state().stand_in_while_opening(path, &ledger, has_attached)?;
         let outline = match known.with_tenants_of(path)? {
             // The stand-in reads each of this store's directories at its first use.
             Some(mut outline) => {
                 outline.note_removals(ledger.removed.scopes());
                 outline.note_baseline(&ledger.baseline);
-                store.adopt_tenants(&outline, is_new)?;
+                store.stand_in_state().adopt_tenants(&outline, is_new)?;
                 outline
             }
             None => {
-                store.adopt_outline(known, is_new)?;
+                store.stand_in_state().adopt_outline(known, is_new)?;
                 known.clone()
             }
         };
@@ -112,10 +112,12 @@ impl StandIn {
                 let open = open_store.lock();
                 let Some(stand_in) = open.upgrade() else { return };
                 match news {
-                    Ok(Some(fleet)) => match stand_in.raise_epochs(&fleet.removed, &fleet.baseline, heard) {
-                        Ok(()) => known = Some(fleet),
-                        Err(e) => log::error!("cannot carry out a removal in the stand-in: {e}"),
-                    },
+                    Ok(Some(fleet)) => {
+                        match stand_in.stand_in_state().raise_epochs(&fleet.removed, &fleet.baseline, heard) {
+                            Ok(()) => known = Some(fleet),
+                            Err(e) => log::error!("cannot carry out a removal in the stand-in: {e}"),
+                        }
+                    }
                     Ok(None) => {}
                     Err(e) => log::debug!("the stand-in cannot ask for its fleet's removals: {e}"),
                 }
@@ -169,10 +171,11 @@ pub(super) fn take_over(store: &Arc<Store>, dir: StandInDir, outline: &Outline) 
         Ok(stand_in) => stand_in,
         Err(e) => {
             log::warn!("{LOST}: {e}");
-            return store.change_back(None, outline);
+            return store.stand_in_state().change_back(None, outline);
         }
     };
-    let carried = store.change_back(Some(stand_in.removals.store()), outline);
+    let carried =
+        store.stand_in_state().change_back(Some(stand_in.removals.store().stand_in_state()), outline);
     if let Err(e) = stand_in.close() {
         log::debug!("cannot close the stand-in: {e}");
     }

@@ -215,10 +215,10 @@ impl<'a> Start<'a> {
         }
         match self.takeover.as_ref().and_then(|_| stand_in::of_supervisor()) {
             Some(dir) => stand_in::take_over(store, dir, &outline)?,
-            None => store.change_back(None, &outline)?,
+            None => store.stand_in_state().change_back(None, &outline)?,
         }
         if self.outline.is_none()
-            && let Err(e) = store.save_outline(None)
+            && let Err(e) = store.stand_in_state().save_outline(None)
         {
             log::debug!("cannot delete the outline of an earlier mount: {e}");
         }
@@ -248,7 +248,7 @@ impl<'a> Start<'a> {
     fn make_directories_on_use(&mut self) {
         let make = |store: &Arc<Store>, parent: NodeId, name: &[u8]| {
             if parent != ROOT
-                && let Err(e) = store.recall_directory(parent, name)
+                && let Err(e) = store.stand_in_state().recall_directory(parent, name)
             {
                 log::debug!("cannot make a directory that a program is using: {e}");
             }

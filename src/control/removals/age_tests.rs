@@ -52,7 +52,7 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
         }));
         let mut sizes = rows_by_table(host.store.storage());
         sizes.insert("(agent)".to_owned(), agent.get().unwrap());
-        let outline = host.store.outline(&Outline::default(), true).to_json();
+        let outline = host.store.stand_in_state().outline(&Outline::default(), true).to_json();
         sizes.insert("(outline)".to_owned(), outline.iter().filter(|byte| **byte == b':').count());
         sizes
     };

@@ -39,10 +39,10 @@ fn has_value(store: &Store) -> bool {
 }
 
 fn close(host: Arc<Removals>) {
-    let store = Arc::downgrade(&host.store);
+    let root = Arc::downgrade(host.store.root());
     host.close().unwrap();
     drop(host);
-    assert!(wait_until(|| store.strong_count() == 0));
+    assert!(wait_until(|| root.strong_count() == 0));
 }
 
 fn wait_until_idle(host: &Removals) {
@@ -183,12 +183,18 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     host.store.storage().raise_baseline(&baseline(40)).unwrap();
     put(&host.store, make_tenant(&host.store));
     let stand_in = &interim.store;
-    stand_in.stand_in_while_opening(&path, &StoreRoot::removals_of(&path).unwrap(), false).unwrap();
-    stand_in.adopt_tenants(&host.store.outline(&Outline::default(), true), true).unwrap();
+    stand_in
+        .stand_in_state()
+        .stand_in_while_opening(&path, &StoreRoot::removals_of(&path).unwrap(), false)
+        .unwrap();
+    stand_in
+        .stand_in_state()
+        .adopt_tenants(&host.store.stand_in_state().outline(&Outline::default(), true), true)
+        .unwrap();
     let top = stand_in.child(ROOT, NAME.as_bytes()).unwrap();
-    stand_in.supersede_name(top, b"key").unwrap();
+    stand_in.stand_in_state().supersede_name(top, b"key").unwrap();
     put(stand_in, top);
-    host.store.change_back(Some(stand_in), &Outline::default()).unwrap();
+    host.store.stand_in_state().change_back(Some(stand_in.stand_in_state()), &Outline::default()).unwrap();
     assert!(has_value(&host.store));
     [host, interim].into_iter().for_each(close);
 }
@@ -199,9 +205,12 @@ fn a_stand_in_clears_a_tenant_only_for_a_baseline_above_what_it_has_heard() {
     let host = open(&dir.path().join("stand-in"), &Coordinator::Local);
     put(&host.store, make_tenant(&host.store));
     for (generation, stays) in [(64, true), (65, false)] {
-        host.store.raise_epochs(&Applied::default(), &baseline(generation), Generation(64)).unwrap();
+        host.store
+            .stand_in_state()
+            .raise_epochs(&Applied::default(), &baseline(generation), Generation(64))
+            .unwrap();
         assert_eq!(has_value(&host.store), stays);
-        assert_eq!(host.store.shown_epoch(&host.store.home(&tenant()).unwrap()).0, generation);
+        assert_eq!(host.store.tree().shown_epoch(&host.store.home(&tenant()).unwrap()).0, generation);
     }
     close(host);
 }

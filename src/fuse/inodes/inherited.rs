@@ -107,7 +107,7 @@ tables!(InheritedInodes {
 
 /// What stands at a place now.
 fn find(store: &Store, top: NodeId, places: &Places, place: (u64, &str)) -> Option<NodeId> {
-    path_to(places, place)?.iter().try_fold(top, |dir, name| store.child(dir, name))
+    path_to(places, place)?.iter().try_fold(top, |dir, name| store.records().child(dir, name))
 }
 
 /// The names that lead from the root of the mount to a place.
@@ -161,7 +161,7 @@ impl InheritedInodes {
             puts: notes.puts,
         };
         let mut closed = HashSet::new();
-        if store.is_stand_in() {
+        if store.disk().is_stand_in() {
             known.searches = notes.searches;
         } else if notes.searches.count() > 0 {
             closed = known.closed_to(&notes.searches);
@@ -191,11 +191,12 @@ impl InheritedInodes {
                 return Some(self.top);
             }
             let path = path_to(&self.places, self.places.place(self.places.of_number(number)?))?;
-            path.iter().try_fold(self.top, |dir, name| self.store.child_even_if_hidden(dir, name))
+            path.iter()
+                .try_fold(self.top, |dir, name| self.store.stand_in_state().child_even_if_hidden(dir, name))
         };
         let mut closed = HashSet::new();
         for (number, user) in searches.iter() {
-            if stored(number).is_some_and(|dir| !self.store.may_search(user, dir)) {
+            if stored(number).is_some_and(|dir| !self.store.stand_in_state().may_search(user, dir)) {
                 closed.insert(number);
             }
         }
@@ -212,7 +213,7 @@ impl InheritedInodes {
         let (parent, word) = self.places.place(at);
         let dir = if parent == ROOT.0 { self.top } else { self.adopt(parent)? };
         let name = decode(word.as_bytes())?;
-        self.store.child(dir, &name).is_none().then(|| (dir, name.into()))
+        self.store.records().child(dir, &name).is_none().then(|| (dir, name.into()))
     }
 
     pub(super) fn state(&self, at: Position) -> State {
@@ -252,13 +253,14 @@ impl InheritedInodes {
     /// Asks the store for a pending directory whose parent is known.
     fn look_for(&self, parent: NodeId, at: Position, cause: Cause) -> State {
         let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return State::Struck };
-        let find = || self.store.child(parent, &name).filter(|id| self.store.is_directory(*id));
+        let find =
+            || self.store.records().child(parent, &name).filter(|id| self.store.records().is_directory(*id));
         if let Some(id) = find() {
             return State::Adopted(id);
         }
         let missing = match &self.make_missing {
-            _ if self.store.will_restore_directories(parent) => State::Pending,
-            Some(MakeDirectory(make)) if parent == self.top || self.store.is_named(parent) => {
+            _ if self.store.removing().will_restore_directories_at(parent) => State::Pending,
+            Some(MakeDirectory(make)) if parent == self.top || self.store.tree().is_named(parent) => {
                 if cause == Cause::Use {
                     make(&self.store, parent, &name);
                 }
@@ -278,7 +280,8 @@ impl InheritedInodes {
             return before;
         }
         let is_free = |id: &NodeId| states.adopted.get(id).is_none();
-        let adopted = found.node().filter(is_free).filter(|id| self.store.retain_for_good(*id).is_ok());
+        let adopted =
+            found.node().filter(is_free).filter(|id| self.store.tree().retain_for_good(*id).is_ok());
         match adopted {
             Some(id) => states.adopted.insert(id, at),
             None => states.unwritten.push(self.places.number(at)),
@@ -316,7 +319,7 @@ impl InheritedInodes {
 
     /// The number that a directory has kept.
     pub(in crate::fuse) fn number(&self, id: NodeId) -> Option<u64> {
-        if self.has_pending() && self.store.is_directory(id) {
+        if self.has_pending() && self.store.records().is_directory(id) {
             self.adopt_node(id);
         }
         self.position_of(id).map(|at| self.places.number(at))
@@ -335,7 +338,7 @@ impl InheritedInodes {
                 number = self.places.number(at);
                 break;
             }
-            let (parent, name) = self.store.place(id).ok().filter(|_| id != ROOT)?;
+            let (parent, name) = self.store.tree().place(id).ok().filter(|_| id != ROOT)?;
             names.push(name);
             id = parent;
         }

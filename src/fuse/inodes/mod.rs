@@ -78,7 +78,7 @@ impl Inodes {
         let mut inherited = InheritedInodes::read(store, top, &text, make_missing);
         drop(text);
         // An interim daemon lists nothing, so a listing that has begun goes on under the next daemon.
-        let keeps_cookies = store.keeps_cookies() || store.opening_store().is_some();
+        let keeps_cookies = store.tree().keeps_cookies() || store.disk().opening_store().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
         let highest_slot = AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 });
         let mut journal = Journal::new(file);
@@ -132,7 +132,7 @@ impl Inodes {
     /// Strikes the pending directories that a removal has taken from these tenants.
     pub(super) fn note_emptied(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_pending() {
-            let emptied = tenants.filter(|dir| !self.store.will_restore_directories(*dir));
+            let emptied = tenants.filter(|dir| !self.store.removing().will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
             self.inherited.strike_children(|parent| numbers.contains(&parent));
         }

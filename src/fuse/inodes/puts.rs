@@ -37,7 +37,7 @@ impl Puts {
 
 /// The path of each directory, all at one moment.
 fn paths_of(store: &Store, dirs: impl Iterator<Item = NodeId>) -> Vec<Option<PutName>> {
-    let keys = store.keys_of_directories(dirs).into_iter();
+    let keys = store.tree().keys_of_directories(dirs).into_iter();
     keys.map(|found| found.map(|(tenant, key)| PutName::new(tenant.as_str(), key.as_bytes()))).collect()
 }
 
@@ -157,7 +157,8 @@ impl Inodes {
         to: &EntryName,
         rename: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let begun = self.store.is_directory(id).then(|| self.lock_puts().begin_move(id, to)).flatten();
+        let begun =
+            self.store.records().is_directory(id).then(|| self.lock_puts().begin_move(id, to)).flatten();
         let renamed = rename();
         if let Some(begun) = begun {
             let mut locked = self.lock_puts();

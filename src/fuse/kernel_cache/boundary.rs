@@ -43,8 +43,9 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>) {
     let fs = Arc::downgrade(fs);
     let opened = fs.clone();
     store
+        .removing()
         .on_opened(Arc::new(move || opened.upgrade().iter().for_each(|fs| fs.cache.await_overdue_entries())));
-    store.on_accepted(Arc::new(move || fs.upgrade().is_none_or(|fs| fs.cache.forget_names())));
+    store.removing().on_accepted(Arc::new(move || fs.upgrade().is_none_or(|fs| fs.cache.forget_names())));
 }
 
 impl KernelCache {
@@ -58,7 +59,7 @@ impl KernelCache {
         let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, _)| *dir).collect();
         listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.listing_changed(dir));
         let covers_mount = match self.inodes.top() {
-            ROOT => self.store.scope_state(&Scope::Global).is_some(),
+            ROOT => self.store.removing().scope_state(&Scope::Global).is_some(),
             tenant => is_closed(tenant),
         };
         covers_mount

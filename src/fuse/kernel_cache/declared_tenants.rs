@@ -26,9 +26,9 @@ impl TenantDeclarer {
                 cache.listing_changed(ROOT);
                 cache.after_forgetting(Some(EntryName::new(ROOT, tenant.as_str().as_bytes())), || ());
             }
-            store.tenant_node(tenant).into_iter().for_each(|node| cache.forget_attributes(node));
+            store.tree().tenant_node(tenant).into_iter().for_each(|node| cache.forget_attributes(node));
         };
-        let declared = store.declare_tenants(file, &touched);
+        let declared = store.tenants().declare_tenants(file, &touched);
         if !cache.is_settled_within(FORGET_WAIT) {
             log::warn!("gave up after {FORGET_WAIT:?} on a close that waits for a locked directory");
         }

@@ -38,7 +38,7 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<(
     let rest = first.split_off(done_at_start().min(first.len()));
     fs.cache.forget_first_inherited(&invalidator, first);
     // An interim daemon leaves the rest to the next one, and the processors to the opening of the store.
-    if rest.is_empty() || fs.store.opening_store().is_some() {
+    if rest.is_empty() || fs.store.disk().opening_store().is_some() {
         return Ok(());
     }
     fs.cache.has_inherited_listings.store(true, Ordering::Release);

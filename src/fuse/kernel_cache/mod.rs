@@ -268,7 +268,11 @@ impl KernelCache {
         let (Invalidation::Entry { parent: ino, .. } | Invalidation::Inode { ino }) = invalidation else {
             return None;
         };
-        self.inodes.node(*ino).and_then(|id| self.store.home_of(id)).ok().map(|home| home.number)
+        self.inodes
+            .node(*ino)
+            .and_then(|id| self.store.records().tenant_epoch_of(id))
+            .ok()
+            .map(|home| home.number)
     }
 
     /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
@@ -280,7 +284,7 @@ impl KernelCache {
 
     /// Whether a removal has closed the fence of a node's tenant.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.store.home_of(id).is_ok_and(|home| is_closed(&home))
+        self.store.records().tenant_epoch_of(id).is_ok_and(|home| is_closed(&home))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
@@ -318,7 +322,7 @@ impl KernelCache {
         let (device, store) = (self.device()?, Arc::clone(&self.store));
         Some(Box::new(move || {
             if matches!(notify::invalidate_attributes(device.as_fd(), number), Ok(false)) {
-                store.note_directory_dropped(id);
+                store.tree().note_directory_dropped(id);
             }
         }))
     }
@@ -350,8 +354,8 @@ impl KernelCache {
     pub(super) fn note_released(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().number(id) {
-            Some(_) => !self.store.exists(id),
-            None => id != self.inodes.top() && !self.store.is_referred_to(id),
+            Some(_) => !self.store.tree().exists(id),
+            None => id != self.inodes.top() && !self.store.tree().is_referred_to(id),
         };
         // A look-up may bring the node back at any time, so each table stays locked from the check to the change.
         for notes in [&self.replaced, &self.listed_early] {

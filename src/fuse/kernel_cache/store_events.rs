@@ -16,7 +16,7 @@ use crate::workers::pool::Pool;
 
 /// Starts the thread that hands the store's events to the kernel.
 pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<()> {
-    let events = fs.store.subscribe();
+    let events = fs.store.events().subscribe();
     let fs = Arc::downgrade(fs);
     // A removal may have millions of entries, and other tenants' events and removals must not wait for them.
     let (removals, invalidator) =

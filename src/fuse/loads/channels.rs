@@ -176,7 +176,7 @@ impl Fs {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
         if !lending::may_borrow(who.tid) {
-            self.store.count_refused_loan(self.inodes.node_or_nowhere(ino), LoanRefusal::Client);
+            self.store.reader().count_refused_loan(self.inodes.node_or_nowhere(ino), LoanRefusal::Client);
             return Err(Error::new(Kind::NotPermitted, LoanRefusal::Client.describe()));
         }
         Ok(handles)
@@ -184,7 +184,9 @@ impl Fs {
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
     pub(in crate::fuse) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
-        let home = self.handles_for(who, ino).and_then(|_| self.store.home_of(self.inodes.node(ino)?));
+        let home = self
+            .handles_for(who, ino)
+            .and_then(|_| self.store.records().tenant_epoch_of(self.inodes.node(ino)?));
         let number = match home.and_then(|home| self.channels.begin(home.number)) {
             Ok(number) => number,
             Err(e) => return reply.answer(Err(e)),

@@ -48,11 +48,11 @@ impl NewOwner {
     pub(super) fn make_dir(&self, fs: &Fs, tid: u32, at: &EntryName) -> Result<NodeId> {
         let (store, mode) = (&fs.store, self.owner.mode | self.inherited_bits);
         let owner = Owner { mode: mode | fs.group_bits(at.dir, mode)?, ..self.owner };
-        let id = store.make_dir_for(tid, at.dir, &at.name, owner)?;
+        let id = store.namespace().make_dir_for(tid, at.dir, &at.name, owner)?;
         step!("mkdir.unnoted");
         if self.default.is_some() {
             let access = self.access.clone().map(|acl| acl.with_mode(owner.mode));
-            store.change_attributes(id, |file| {
+            store.attributes().change_attributes(id, |file| {
                 write_acl(file, KEPT_ACCESS, access.as_ref())?;
                 write_acl(file, KEPT_DEFAULT, self.default.as_ref())
             })?;
@@ -91,9 +91,9 @@ impl Fs {
         dir: NodeId,
         NewMode { mode, umask }: NewMode,
     ) -> Result<NewOwner> {
-        let dir = self.store.governing(dir);
+        let dir = self.store.tree().governing(dir);
         let gone = || Error::new(Kind::NotFound, "no such directory any more");
-        let above = self.store.attr(dir)?.ok_or_else(gone)?.attr;
+        let above = self.store.tree().attr(dir)?.ok_or_else(gone)?.attr;
         let (inherited_bits, default) = (above.mode & libc::S_ISGID, self.kept_acl(who, dir, KEPT_DEFAULT)?);
         let (access, mode) =
             default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
@@ -103,7 +103,7 @@ impl Fs {
     }
 
     fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
-        let file = if self.store.has_acls() { self.attributes(who, id)? } else { None };
+        let file = if self.store.disk().has_acls() { self.attributes(who, id)? } else { None };
         file.map_or(Ok(None), |file| read_acl(&file, name))
     }
 
@@ -146,7 +146,7 @@ impl Fs {
         wants: u32,
     ) -> Result<()> {
         let attr = self.value_attr(id, attr, true);
-        let acl = if self.store.has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
+        let acl = if self.store.disk().has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
         require(who, wants, &attr, acl)
     }
 }

@@ -106,8 +106,8 @@ impl Fs {
     ) -> Result<EntryName> {
         let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
         let key = Key::new(percent::decode_entry(name).ok_or_else(no_name)?)?;
-        let (dir, name) = self.store.place_of_key(&tenant, &key)?;
-        if key.as_bytes().is_empty() && self.store.child(dir, &name).is_none() {
+        let (dir, name) = self.store.tree().place_of_key(&tenant, &key)?;
+        if key.as_bytes().is_empty() && self.store.records().child(dir, &name).is_none() {
             // Nobody makes that one: a name that is no encoding is a mistake, unless an import brought the empty key.
             return Err(no_name());
         }
@@ -117,23 +117,26 @@ impl Fs {
     /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
     /// judged by `by-key`'s mode.
     pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
-        let (mut at, mut wants) = (self.store.governing(dir), wants);
-        if self.store.is_tenant_dir(at) {
+        let (mut at, mut wants) = (self.store.tree().governing(dir), wants);
+        if self.store.records().is_tenant_dir(at) {
             return Ok(());
         }
         let credentials = who.credentials();
-        while !self.store.is_tenant_dir(at) {
+        while !self.store.records().is_tenant_dir(at) {
             require(&credentials, wants, &self.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
-            (at, wants) = (self.store.parent(at)?, SEARCH);
+            (at, wants) = (self.store.tree().parent(at)?, SEARCH);
         }
         Ok(())
     }
 
     /// Refuses to move a key that has a path by its `by-key` name: the kernel would take the entry at the path for what it was.
     pub(super) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
-        let has_path = |it: &NamedEntry| it.by_key && self.store.governing(it.at.dir) == it.at.dir;
+        let has_path = |it: &NamedEntry| it.by_key && self.store.tree().governing(it.at.dir) == it.at.dir;
         let is_dir = |it: &NamedEntry| {
-            self.store.child(it.at.dir, &it.at.name).is_some_and(|id| self.store.is_directory(id))
+            self.store
+                .records()
+                .child(it.at.dir, &it.at.name)
+                .is_some_and(|id| self.store.records().is_directory(id))
         };
         if has_path(from) || has_path(to) {
             return Err(Error::new(
@@ -158,7 +161,7 @@ impl Fs {
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_name)?;
-            self.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
+            self.attr_of(self.store.tree().tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
@@ -168,6 +171,6 @@ impl Fs {
 
     /// The directory of the tenant's pathless keys.
     pub(in crate::fuse) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
-        self.store.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
+        self.store.tree().unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
     }
 }

@@ -71,11 +71,11 @@ impl Fs {
             let Inode::Node(dir) = self.inode(*parent) else { continue };
             // The rename of a directory counts what is in it.
             let is_slow = |id| {
-                self.store.is_large(id)
-                    || self.store.is_cold(id)
-                    || names.len() > 1 && self.store.is_directory(id)
+                self.store.reader().is_large(id)
+                    || self.store.reader().is_cold(id)
+                    || names.len() > 1 && self.store.records().is_directory(id)
             };
-            if plan.on != RunOn::Pool && self.store.child(dir, name).is_some_and(is_slow) {
+            if plan.on != RunOn::Pool && self.store.records().child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
             plan.after.extend(self.closing_below(dir, name));
@@ -101,15 +101,17 @@ impl Fs {
         let (owner, names) = (self.new_owner(who, at.dir, mode)?, [&at]);
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
-        self.store.give_way(at.dir, &at.name)?;
+        self.store.namespace().give_way(at.dir, &at.name)?;
         self.refuse_taken(&at)?;
         let id = match what {
             NewEntry::Directory => owner.make_dir(self, who.tid, &at)?,
-            NewEntry::Symlink(target) => self.store.make_symlink(at.dir, &at.name, target, owner.owner)?,
+            NewEntry::Symlink(target) => {
+                self.store.namespace().make_symlink(at.dir, &at.name, target, owner.owner)?
+            }
             NewEntry::Node => {
-                let mut staged =
-                    owner.stage(|owner| self.store.stage(at.dir, &at.name, RecordKind::File, owner))?;
-                self.store.publish(&mut staged, false).map(|_| staged.node())?
+                let mut staged = owner
+                    .stage(|owner| self.store.writer().stage(at.dir, &at.name, RecordKind::File, owner))?;
+                self.store.writer().publish(&mut staged, false).map(|_| staged.node())?
             }
         };
         self.cache.listing_changed(at.dir);
@@ -125,7 +127,7 @@ impl Fs {
 
     /// Fails with EEXIST if a key has the name, or anything is `written` under it.
     pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
-        if !written.is_empty() || self.store.child(at.dir, &at.name).is_some() {
+        if !written.is_empty() || self.store.records().child(at.dir, &at.name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())
@@ -152,13 +154,13 @@ impl Fs {
         let _name = self.lock_names(&names, None);
         let written = self.writes.at(at.dir, &*at.name);
         // `by-key` has the mode of the tenant's directory, and the kernel has seen no other.
-        let is_unchecked = by_key && !self.store.is_tenant_dir(self.store.governing(at.dir));
+        let is_unchecked = by_key && !self.store.records().is_tenant_dir(self.store.tree().governing(at.dir));
         // The key first, since nothing has happened yet when it is refused.
-        if let Some(id) = self.store.child(at.dir, &at.name) {
+        if let Some(id) = self.store.records().child(at.dir, &at.name) {
             if is_unchecked {
                 self.check_sticky(who, at.dir, self.attr_of(id, who)?.attr.uid)?;
             }
-            self.store.unlink(at.dir, &at.name)?;
+            self.store.namespace().unlink(at.dir, &at.name)?;
             if by_key {
                 // The kernel may remember the key's path.
                 self.cache.forget_entry(at.dir, at.name.clone(), id);
@@ -178,18 +180,19 @@ impl Fs {
     pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
         let at = self.named_by_path(name)?;
         self.inodes.adopt_name(at.dir, &at.name);
-        let id = self.store.child(at.dir, &at.name);
+        let id = self.store.records().child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {
             let process = self.opens.processes.of(who);
             writing.state(|write| process.is_among(&write.hidden_from))
         };
-        let is_empty = |dir: &NodeId| self.store.list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
+        let is_empty =
+            |dir: &NodeId| self.store.tree().list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
         let written = id.filter(is_empty).map(|dir| self.writes.at(dir, None)).unwrap_or_default();
         if written.iter().all(is_hidden) {
             written.iter().for_each(|writing| self.discard(writing));
         }
         self.refuse_unfinished(id)?;
-        self.store.remove_dir(at.dir, &at.name)?;
+        self.store.namespace().remove_dir(at.dir, &at.name)?;
         self.inodes.note_gone(id.as_slice());
         self.cache.drop_notes(id.as_slice());
         self.cache.listing_changed(at.dir);
@@ -200,7 +203,7 @@ impl Fs {
     pub(super) fn refuse_unfinished(&self, dir: Option<NodeId>) -> Result<()> {
         // What was published is an entry, or was one, though its close may not have ended yet.
         if dir.is_some_and(|dir| {
-            self.writes.at(dir, None).iter().any(|writing| self.store.is_pending(writing.node))
+            self.writes.at(dir, None).iter().any(|writing| self.store.tree().is_pending(writing.node))
         }) {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }
@@ -212,12 +215,12 @@ impl Fs {
         const BLOCK: u64 = 4096;
         let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
         let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
-            self.store.space_report(node, self.settings.tenant.is_some());
+            self.store.reporter().space_report(node, self.settings.tenant.is_some());
         let blocks = quota_bytes / BLOCK;
         let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
         let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
         let available = free.min(available_bytes / BLOCK);
-        let longest = self.store.longest_name(node).min(longest_fuse_name());
+        let longest = self.store.tree().longest_name(node).min(longest_fuse_name());
         let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
         reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }

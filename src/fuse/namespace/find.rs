@@ -33,7 +33,7 @@ impl Fs {
     fn find_key(&self, caller: &BatchCaller, key: &[u8], is_use: bool) -> Result<bool> {
         let who = caller.who;
         let id = self.node_in_batch(caller, key)?;
-        if self.store.has_expired(id) {
+        if self.store.lifetimes().has_expired(id) {
             return Err(Error::no_key());
         }
         if !self.store.lifetimes().is_known_reader(id, &caller.credentials) {
@@ -43,8 +43,8 @@ impl Fs {
             }
         }
         if is_use {
-            self.store.mark_used(id, self.opens.processes.opener(who));
+            self.store.hits().mark_used(id, self.opens.processes.opener(who));
         }
-        self.store.has_ttl(id)
+        self.store.attributes().has_ttl(id)
     }
 }

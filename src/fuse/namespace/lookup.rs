@@ -63,7 +63,7 @@ impl Fs {
                 if found.is_absent() {
                     fs.cache.note_missing(at.dir, &at.name);
                 }
-                let may_cache = !found.is_absent() || fs.store.note_missing(who.tid, at.dir, &at.name);
+                let may_cache = !found.is_absent() || fs.store.hits().note_missing(who.tid, at.dir, &at.name);
                 Ok(found.at_most(if may_cache { ttl } else { NO_CACHE }))
             };
             fs.schedule(plan, reply, run, send);
@@ -94,20 +94,23 @@ impl Fs {
         }
         // While the name is being created, the next close may change what it leads to.
         let ttl = if creating.is_empty() && self.stand_in.is_none() { CACHE_TTL } else { NO_CACHE };
-        let mut child = self.store.child(dir, name);
-        while let Some(id) = child.filter(|id| !self.store.has_expired(*id)) {
+        let mut child = self.store.records().child(dir, name);
+        while let Some(id) = child.filter(|id| !self.store.lifetimes().has_expired(*id)) {
             match self.entry_of(who, id) {
                 // An unlink of a pathless key tells the kernel only of its place in `by-key`.
-                Ok(found) if !self.store.stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
+                Ok(found) if !self.store.tree().stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
                 Ok(found) => return Ok(found.at_most(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 // Replaced this very moment: the key is there all the time.
-                Err(_) => child = self.store.child(dir, name).filter(|now| *now != id),
+                Err(_) => child = self.store.records().child(dir, name).filter(|now| *now != id),
             }
         }
         let ttl = ttl.min(longest_ttl(Feature::MissInvalidation));
         // An expired key is there until the keeper comes, and what happens to it until then invalidates no negative entry.
-        Ok(TimedAttr { attr: negative(), ttl: if self.store.is_absent(dir, name) { ttl } else { NO_CACHE } })
+        Ok(TimedAttr {
+            attr: negative(),
+            ttl: if self.store.tree().is_absent(dir, name) { ttl } else { NO_CACHE },
+        })
     }
 
     fn staged_entry(&self, writing: &PendingWrite) -> Result<TimedAttr> {
@@ -161,15 +164,20 @@ impl Fs {
 
     /// Opens what a second lookup has found, unless it is attached (a copy will replace it) or unverified (it may prove wrong).
     fn hold_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
-        if let Some(open) = self.opens.node(node).filter(|_| self.store.is_pending(node)) {
+        if let Some(open) = self.opens.node(node).filter(|_| self.store.tree().is_pending(node)) {
             let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
             let (file, home) = (Arc::clone(open.file.ignoring_data()), Arc::clone(&open.home));
             return Ok(Some(Held { node, kind, file, home, staged: Some(seen) }));
         }
-        if self.store.is_attached(node) || self.store.verifies_first(node) {
+        if self.store.records().is_attached(node) || self.store.reader().verifies_first(node) {
             return Ok(None);
         }
-        match self.store.home_of(node).and_then(|home| Ok((home, self.store.attribute_file(node)?))) {
+        match self
+            .store
+            .records()
+            .tenant_epoch_of(node)
+            .and_then(|home| Ok((home, self.store.attributes().attribute_file(node)?)))
+        {
             Ok((home, file)) => {
                 Ok(file.map(|file| Held { node, kind, file: Arc::new(file), home, staged: None }))
             }
@@ -182,12 +190,16 @@ impl Fs {
     pub(crate) fn readlink(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<Vec<u8>> {
         let id = self.inodes.node(ino)?;
         let is_gone = |e: &Error| e.kind() == Kind::NotFound;
-        self.store.read_link(id).or_else(|e| match (self.retries.found(who, id), self.store.successor(id)) {
-            (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
-            (_, Some(next)) if is_gone(&e) => {
-                self.store.read_link(next).map_err(|e| if is_gone(&e) { Error::raced() } else { e })
+        self.store.reader().read_link(id).or_else(|e| {
+            match (self.retries.found(who, id), self.store.tree().successor(id)) {
+                (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
+                (_, Some(next)) if is_gone(&e) => self
+                    .store
+                    .reader()
+                    .read_link(next)
+                    .map_err(|e| if is_gone(&e) { Error::raced() } else { e }),
+                _ => Err(self.overtaken(who, id, e)),
             }
-            _ => Err(self.overtaken(who, id, e)),
         })
     }
 

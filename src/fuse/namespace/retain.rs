@@ -29,7 +29,7 @@ impl Fs {
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
         self.subject_to_change(who, id)?
             .change_attribute(UNTIL_XATTR, |file| self.store.lifetimes().set_retention_of(file, seconds))
-            .unwrap_or_else(|| self.store.set_retention(id, seconds))?;
+            .unwrap_or_else(|| self.store.attributes().set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
         let file = if self.written_for(id).is_empty() { None } else { self.attributes(who, id)? };
         let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();
@@ -99,6 +99,8 @@ impl Fs {
             self.store.lifetimes().set_known_reader(id, Some(&caller.credentials));
             Ok(())
         };
-        Ok(is_plain() && self.store.prolong_retention(id, seconds.into(), may_write)? && is_plain())
+        Ok(is_plain()
+            && self.store.attributes().prolong_retention(id, seconds.into(), may_write)?
+            && is_plain())
     }
 }

@@ -67,13 +67,14 @@ impl Subject {
 impl Fs {
     /// Where a node stands, or stood when it lost its name.
     pub(crate) fn last_name(&self, id: NodeId) -> Option<EntryName> {
-        self.store.last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
+        self.store.records().last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
     /// The staged value that the caller means by an inode.
     pub(super) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         // A close notes its publication late. By then the value has its key, and may be overwritten already.
-        let is_linked = |w: &PendingWrite| w.integrity.is_published() && !self.store.is_pending(w.node);
+        let is_linked =
+            |w: &PendingWrite| w.integrity.is_published() && !self.store.tree().is_pending(w.node);
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
         let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(is_own);
         let by_inode = || self.opens.node(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
@@ -84,7 +85,7 @@ impl Fs {
 
     pub(super) fn subject(&self, who: Caller, id: NodeId) -> Subject {
         let unlinked = || match self.opens.node(id) {
-            _ if self.store.is_named(id) => None,
+            _ if self.store.tree().is_named(id) => None,
             // An attached file is not this mount's to change, not even without its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.ignoring_data())),
             None => self.retries.found(who, id).map(|held| held.file),
@@ -100,24 +101,26 @@ impl Fs {
         let subject = self.subject(who, id);
         match (&subject, self.opens.node(id)) {
             (Subject::Staged(writing), _) => writing.admitted().map(|()| subject),
-            (_, Some(open)) if !self.store.is_named(id) => open.admitted().map(|()| subject),
+            (_, Some(open)) if !self.store.tree().is_named(id) => open.admitted().map(|()| subject),
             _ => Ok(subject),
         }
     }
 
     /// The node that stands for an inode's key, where that was overwritten.
     pub(crate) fn key_of(&self, who: Caller, id: NodeId) -> NodeId {
-        self.store.overwritten_by(id).filter(|_| self.unpublished(who, id).is_none()).unwrap_or(id)
+        self.store.tree().overwritten_by(id).filter(|_| self.unpublished(who, id).is_none()).unwrap_or(id)
     }
 
     /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
     pub(super) fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let key = self.key_of(who, id);
         match self.subject(who, key).file() {
-            None if !self.store.is_implied(key) => match self.store.attribute_file(key) {
-                Err(_) if self.key_of(who, id) != key => Err(Error::raced()),
-                file => Ok(file?.map(Arc::new)),
-            },
+            None if !self.store.records().is_implied(key) => {
+                match self.store.attributes().attribute_file(key) {
+                    Err(_) if self.key_of(who, id) != key => Err(Error::raced()),
+                    file => Ok(file?.map(Arc::new)),
+                }
+            }
             own => Ok(own),
         }
     }
@@ -126,7 +129,7 @@ impl Fs {
     pub(crate) fn written_for(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
             () if id == self.inodes.top() || !self.writes.has_staged() => None,
-            () if self.store.is_named(id) => self.last_name(id),
+            () if self.store.tree().is_named(id) => self.last_name(id),
             () => self.writes.overwrites(id, Write::is_staged).first().map(|writing| writing.place()),
         };
         at.map(|at| self.writes.at(at.dir, &*at.name)).unwrap_or_default()
@@ -142,7 +145,7 @@ impl Fs {
     /// Sets or removes an attribute of a file that is no record.
     fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {
-            Some(value) => self.store.write_attribute(to, (name, value), XattrMode::Set),
+            Some(value) => self.store.attributes().write_attribute(to, (name, value), XattrMode::Set),
             None => os::xattr_remove(to, name).map(drop),
         }
     }
@@ -176,7 +179,7 @@ impl Fs {
         else {
             return Ok(());
         };
-        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.store.has_acls());
+        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.store.disk().has_acls());
         let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
         let files = written.iter().map(|other| other.file.ignoring_data());
         for other in files.filter(|other| !Arc::ptr_eq(other, &from)) {
@@ -186,9 +189,10 @@ impl Fs {
         let Some(at) = own.map(|own| own.place()) else { return Ok(()) };
         // A value that replaces the key meanwhile may have inherited the old permissions.
         let mut changed = None;
-        while let Some(key) = self.store.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
+        while let Some(key) = self.store.records().child(at.dir, &at.name).filter(|key| changed != Some(*key))
+        {
             self.set_permissions(key, &set, acl.as_deref())?;
-            self.store.wait_for_publication(key);
+            self.store.attributes().wait_for_publication(key);
             changed = Some(key);
         }
         Ok(())
@@ -196,11 +200,12 @@ impl Fs {
 
     /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
     fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
-        let shared = self.store.set_attr(key, set).and_then(|()| match acl {
-            Some(acl) => self.store.set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
-            None if self.store.has_acls() => {
-                self.store.change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
-            }
+        let shared = self.store.attributes().set_attr(key, set).and_then(|()| match acl {
+            Some(acl) => self.store.attributes().set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
+            None if self.store.disk().has_acls() => self
+                .store
+                .attributes()
+                .change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop)),
             None => Ok(()),
         });
         self.cache.forget_attributes(key);

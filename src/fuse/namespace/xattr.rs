@@ -131,12 +131,12 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<()>| {
             reply.answer(done.inspect(|()| fs.end_retry(who)));
         };
-        self.schedule_on_node(who, id, Plan::change(self.store.is_cold(id)), reply, run, answer);
+        self.schedule_on_node(who, id, Plan::change(self.store.reader().is_cold(id)), reply, run, answer);
     }
 
     /// Whether a node is the root or a tenant's directory, which have no record.
     pub(super) fn is_top(&self, id: NodeId) -> bool {
-        id == ROOT || self.store.is_tenant_dir(id)
+        id == ROOT || self.store.records().is_tenant_dir(id)
     }
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
@@ -144,27 +144,37 @@ impl Fs {
         let file = || self.attributes(who, id)?.ok_or_else(unset);
         let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(unset);
         let text = match name {
-            ACL_ACCESS if self.store.has_acls() => return kept(KEPT_ACCESS),
-            ACL_DEFAULT if self.store.has_acls() => return kept(KEPT_DEFAULT),
+            ACL_ACCESS if self.store.disk().has_acls() => return kept(KEPT_ACCESS),
+            ACL_DEFAULT if self.store.disk().has_acls() => return kept(KEPT_DEFAULT),
             _ if name.starts_with("user.") && !is_ours(name) => return kept(name),
-            KEEP_DIRECTORIES if self.store.is_tenant_dir(id) => {
-                u8::from(self.store.keeps_directories(id)?).to_string()
+            KEEP_DIRECTORIES if self.store.records().is_tenant_dir(id) => {
+                u8::from(self.store.attributes().keeps_directories(id)?).to_string()
             }
-            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => return self.group_directories(id),
+            GROUP_DIRECTORIES if self.store.records().is_tenant_dir(id) => return self.group_directories(id),
             _ if self.is_top(id) => return Err(unset()),
-            TTL if !self.store.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
-            PIN => self.store.identity(id).map(|_| u8::from(self.store.is_pinned(id)))?.to_string(),
+            TTL if !self.store.records().is_directory(id) => {
+                ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string()
+            }
+            PIN => self
+                .store
+                .tree()
+                .identity(id)
+                .map(|_| u8::from(self.store.records().is_pinned(id)))?
+                .to_string(),
             RETAIN => self.retention(who, id)?.ok_or_else(unset)?.to_string(),
-            "user.fencefs.digest" => self.store.identity(id)?.digest.to_string(),
-            "user.fencefs.tenant" => self.store.identity(id)?.tenant.to_string(),
+            "user.fencefs.digest" => self.store.tree().identity(id)?.digest.to_string(),
+            "user.fencefs.tenant" => self.store.tree().identity(id)?.tenant.to_string(),
             "user.fencefs.epoch" => self
                 .store
+                .tree()
                 .identity(id)
                 .map(|it| self.store.storage().shown_epoch(&it.tenant, it.epoch))?
                 .to_string(),
-            "user.fencefs.path" => {
-                self.store.identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
-            }
+            "user.fencefs.path" => self
+                .store
+                .tree()
+                .identity(id)
+                .map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?,
             _ => return Err(unset()),
         };
         Ok(text.into_bytes())
@@ -201,20 +211,24 @@ impl Fs {
         };
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
-            KEEP_DIRECTORIES => self.store.set_keeps_directories(id, parse_switch(name, value)?),
-            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => self.set_group_directories(id, value),
+            KEEP_DIRECTORIES => self.store.attributes().set_keeps_directories(id, parse_switch(name, value)?),
+            GROUP_DIRECTORIES if self.store.records().is_tenant_dir(id) => {
+                self.set_group_directories(id, value)
+            }
             "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
             PIN => {
                 let pinned = parse_switch(name, value)?;
                 // Before the change, which a publication would otherwise replace by the key's pin.
                 self.share_attribute(who, id, PIN, None)?;
-                let Subject::Staged(writing) = subject else { return self.store.set_pinned(id, pinned) };
+                let Subject::Staged(writing) = subject else {
+                    return self.store.attributes().set_pinned(id, pinned);
+                };
                 writing.integrity.set_own_attribute(PIN, true);
                 if !pinned {
                     self.set_retention(who, id, 0)?;
                 }
                 let staged = writing.unless_published(|staged| staged.pinned = pinned);
-                staged.map_or_else(|| self.store.set_pinned(writing.node, pinned), Ok)
+                staged.map_or_else(|| self.store.attributes().set_pinned(writing.node, pinned), Ok)
             }
             RETAIN => self.set_retention(who, id, parse_seconds(name, value)?),
             TTL => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
@@ -250,8 +264,8 @@ impl Fs {
         if self.is_top(id) {
             return Ok(None);
         }
-        self.store.migrate(id)?;
-        let home = self.store.home_of(id)?;
+        self.store.mover().migrate(id)?;
+        let home = self.store.records().tenant_epoch_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
         change().map(Some)
     }
@@ -266,11 +280,12 @@ impl Fs {
     ) -> Result<()> {
         let write = |file: &_| {
             // Its publication counts the space.
-            self.store.hold_room_for_record(id, file)?;
-            self.store.write_attribute(file, (name, value), mode)
+            self.store.writer().hold_room_for_record(id, file)?;
+            self.store.attributes().write_attribute(file, (name, value), mode)
         };
         subject.change_attribute(name, write).unwrap_or_else(|| {
-            let written = self.change_record(id, || self.store.set_key_attribute(id, (name, value), mode))?;
+            let written = self
+                .change_record(id, || self.store.attributes().set_key_attribute(id, (name, value), mode))?;
             let why = "the root and tenant directories cannot have user attributes";
             written.ok_or_else(|| Error::new(Kind::Unsupported, why))
         })
@@ -278,7 +293,7 @@ impl Fs {
 
     /// Removes an attribute; whether it was there.
     fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
-        let of_record = || self.store.change_attributes(id, |file| os::xattr_remove(file, name));
+        let of_record = || self.store.attributes().change_attributes(id, |file| os::xattr_remove(file, name));
         match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
             None => Ok(self.change_record(id, of_record)? == Some(true)),
@@ -287,7 +302,7 @@ impl Fs {
 
     fn set_acl(&self, who: Caller, id: NodeId, subject: Subject, name: &str, acl: &Acl) -> Result<()> {
         if !self.is_top(id) {
-            self.store.note_acls();
+            self.store.disk().note_acls();
         }
         match name {
             ACL_DEFAULT => return self.write_kept(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set),
@@ -303,8 +318,8 @@ impl Fs {
     /// Sets how long a key lives, 0 for as long as its tenant's do; whether it had a time of its own.
     fn set_ttl(&self, who: Caller, id: NodeId, subject: Subject, seconds: u64) -> Result<bool> {
         let seconds = Some(seconds).filter(|seconds| *seconds > 0);
-        let had = subject.change_attribute(TTL, |file| self.store.set_ttl_of(file, seconds));
-        let had = had.unwrap_or_else(|| self.store.set_ttl(id, seconds))?;
+        let had = subject.change_attribute(TTL, |file| self.store.lifetimes().set_ttl_of(file, seconds));
+        let had = had.unwrap_or_else(|| self.store.attributes().set_ttl(id, seconds))?;
         let text = seconds.map(|seconds| seconds.to_string());
         self.share_attribute(who, id, TTL, text.as_deref().map(str::as_bytes)).map(|()| had)
     }
@@ -320,12 +335,12 @@ impl Fs {
             {
                 Ok(())
             }
-            Subject::Staged(writing) => self.store.require_epoch(&writing.home, epoch),
+            Subject::Staged(writing) => self.store.tree().require_epoch(&writing.home, epoch),
             // What is edited in place is visible as it happens: its writer is refused before it has done anything.
             _ => {
                 let open =
                     self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?;
-                self.store.require_epoch(&open.home, epoch)
+                self.store.tree().require_epoch(&open.home, epoch)
             }
         }
     }

@@ -37,7 +37,9 @@ impl Fs {
                 reply.error(errno(&e));
             });
         }
-        if let Some(Err(e)) = handle.edited().map(|id| self.store.closes_edit(id, handle.file.awaited())) {
+        if let Some(Err(e)) =
+            handle.edited().map(|id| self.store.editor().closes_edit(id, handle.file.awaited()))
+        {
             log::info!("an edit in place failed at its close: {e}");
             self.note_put_edited(handle.open.node, Put::interrupted);
             return reply.error(errno(&e));
@@ -47,13 +49,17 @@ impl Fs {
             if handle.edits.is_some() && self.always_syncs() {
                 let store = Arc::clone(&self.store);
                 return self.workers.run(move || {
-                    reply.answer(store.sync_value(handle.open.node, handle.file.awaited(), false))
+                    reply.answer(store.attributes().sync_value(
+                        handle.open.node,
+                        handle.file.awaited(),
+                        false,
+                    ))
                 });
             }
             return reply.ok();
         };
         let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
-        let frees_room = writing.integrity.is_doomed() && !self.store.has_ample_room();
+        let frees_room = writing.integrity.is_doomed() && !self.store.disk().has_ample_room();
         let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
         let run = move |fs: &Arc<Fs>, _: &_| {
             let refusal = fs.refusal_for_heir(who, &writing, &attr);
@@ -94,7 +100,12 @@ impl Fs {
             return writing.integrity.check_whole().err();
         }
         let at = writing.place();
-        self.store.lack_of_room(&writing.home, writing.node, attr, self.store.child(at.dir, &at.name))
+        self.store.writer().lack_of_room(
+            &writing.home,
+            writing.node,
+            attr,
+            self.store.records().child(at.dir, &at.name),
+        )
     }
 
     /// FLUSH of a value that had `attr` when the request came.
@@ -118,7 +129,7 @@ impl Fs {
         writing.integrity.check_whole()?;
         // What was written since the publication went in place, and a close makes it as durable.
         if self.always_syncs() {
-            self.store.sync_value(writing.node, writing.file.awaited(), false)?;
+            self.store.attributes().sync_value(writing.node, writing.file.awaited(), false)?;
         }
         // The sync that published it may not have waited for the kernel.
         Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
@@ -146,11 +157,11 @@ impl Fs {
             |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
         let publishes_slowly = |writing: &PendingWrite| {
             writing.state(|write| write.is_synced)
-                || self.store.must_evict_for(attr().allocated_bytes())
-                || self.store.is_behind_horizon(writing.begun)
+                || self.store.quotas().must_evict_for(attr().allocated_bytes())
+                || self.store.horizon().is_behind_horizon(writing.begun)
         };
         self.always_syncs()
-            || self.store.keeps_checksums() && is_read_back(attr().size_bytes)
+            || self.store.reader().keeps_checksums() && is_read_back(attr().size_bytes)
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
 
@@ -192,7 +203,7 @@ impl Fs {
             });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
-        let is_slow = is_slow || action == Action::Publish || !self.store.has_ample_room();
+        let is_slow = is_slow || action == Action::Publish || !self.store.disk().has_ample_room();
         let work = if action == Action::Publish { Work::Change } else { Work::Free };
         let fs = Arc::clone(self);
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));

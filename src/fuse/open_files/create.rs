@@ -41,7 +41,7 @@ impl Fs {
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the
     /// name has changed hands, the create is repeated.
     fn create_in(self: &Arc<Self>, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
-        let child = || self.store.child(named.at.dir, &named.at.name);
+        let child = || self.store.records().child(named.at.dir, &named.at.name);
         let found = child();
         match self.try_create(op, named, mode) {
             Ok(opened) => {
@@ -62,7 +62,7 @@ impl Fs {
     fn try_create(&self, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
         let (Opening { who, flags, .. }, at, names) = (op, &named.at, [&named.at]);
         let _name = self.writes.lock(&names, None);
-        self.store.give_way(at.dir, &at.name)?;
+        self.store.namespace().give_way(at.dir, &at.name)?;
         // Also what replaces a key that was evicted.
         let mut written = self.writes.at(at.dir, &*at.name);
         if flags.has(libc::O_EXCL) {
@@ -87,7 +87,7 @@ impl Fs {
             return self.with_lookup(open.node, || self.join_staged(op, &open));
         }
         // Only now: what could not be joined may have been published this very moment.
-        if let Some(id) = self.store.child(at.dir, &at.name) {
+        if let Some(id) = self.store.records().child(at.dir, &at.name) {
             self.value(id)?.map_or(Ok(()), |value| self.may_use(who, id, &value.file, flags))?;
             return self.open_entry(op, id);
         }
@@ -104,8 +104,8 @@ impl Fs {
             }
             None => {
                 let mut staged = self.new_owner(who, at.dir, mode)?.stage(|owner| match is_temporary {
-                    true => self.store.stage_temporary(at.dir, &at.name, owner),
-                    false => self.store.stage(at.dir, &at.name, RecordKind::File, owner),
+                    true => self.store.writer().stage_temporary(at.dir, &at.name, owner),
+                    false => self.store.writer().stage(at.dir, &at.name, RecordKind::File, owner),
                 })?;
                 self.opens.spare_descriptors(who, staged.file())?;
                 staged.opener = self.opens.processes.opener(who);
@@ -115,10 +115,10 @@ impl Fs {
                 staged
             }
         };
-        self.store.note_create(at.dir);
+        self.store.tree().note_create(at.dir);
         if !flags.writes() {
             // Nothing can be written through it: the value is empty, and whole.
-            self.store.publish(&mut staged, false)?;
+            self.store.writer().publish(&mut staged, false)?;
             self.cache.listing_changed(at.dir);
             self.entry_appeared(named);
             return self.open_entry(Opening { flags: flags.without_truncation(), ..op }, staged.node());
@@ -128,7 +128,8 @@ impl Fs {
         if is_temporary {
             writing.step(Event::Temporary);
             // The entry moves to the key with its timeout, which must not outlast a time to live.
-            opened.ttl = if self.store.has_ttls() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
+            opened.ttl =
+                if self.store.tree().has_expiry() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
         }
         self.writes.list(writing.node);
         self.note_put_created(at, flags);

@@ -79,7 +79,7 @@ pub(in crate::fuse) fn start(
         Arc::new(WeakMount { fs: Arc::downgrade(fs), directory, device: Arc::downgrade(device), connection });
     fs.aliases.mount.get_or_init(|| Arc::clone(&mount));
     fs.store.survivors().set_descriptors(mount.clone());
-    fs.store.on_discarded(Arc::new(move |id, state, is_room_needed| {
+    fs.store.watch().on_discarded(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
         mount.reach().is_some_and(|(fs, route)| fs.cut_off(id, state, means, route))
     }));
@@ -212,7 +212,7 @@ impl Fs {
         };
         let attr = || {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
-            Ok(self.value_attr(id, os::stat(&**open.file.awaited())?, self.store.is_named(id)))
+            Ok(self.value_attr(id, os::stat(&**open.file.awaited())?, self.store.tree().is_named(id)))
         };
         Some(self.with_lookup(id, attr).map(|attr| (attr, Generation((means == Means::Revoke).into()))))
     }

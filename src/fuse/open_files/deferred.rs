@@ -82,7 +82,7 @@ impl Fs {
             && self.deferred.list.lock().entries.len() < MOST_DEFERRED
             && !self.gate.is_closed();
         if !may_defer
-            || !self.store.hold_room(&mut writing.staged.lock(), attr)?
+            || !self.store.writer().hold_room(&mut writing.staged.lock(), attr)?
             || writing.step(Event::Deferred) == Action::Refuse
         {
             return Ok(false);
@@ -101,7 +101,8 @@ impl Fs {
     /// Whether neither a key nor another staged value has a write's name.
     fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.place();
-        self.writes.staged(at.dir, Some(&at.name)).len() == 1 && self.store.child(at.dir, &at.name).is_none()
+        self.writes.staged(at.dir, Some(&at.name)).len() == 1
+            && self.store.records().child(at.dir, &at.name).is_none()
     }
 
     /// The timer's task. It ends when no value waits.
@@ -166,7 +167,7 @@ impl Fs {
         let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
         let fs = Arc::clone(self);
         let finish = move || fs.cache.after_forgetting(fs.finish(&handle, Action::Finish), || ());
-        if self.store.has_ample_room() && self.workers.is_quick() {
+        if self.store.disk().has_ample_room() && self.workers.is_quick() {
             finish()
         } else {
             self.workers.run_as(Work::Free, finish)
@@ -176,7 +177,7 @@ impl Fs {
     /// Makes the file of the next put ahead, unless that could keep the event loop waiting.
     pub(in crate::fuse) fn prepare_next_temporary(&self) {
         if self.defers_temp_files() && self.workers.is_quick() {
-            self.store.prepare_next_temporary();
+            self.store.writer().prepare_next_temporary();
         }
     }
 

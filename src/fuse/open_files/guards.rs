@@ -43,7 +43,7 @@ impl Drop for OpenRef<'_> {
 impl Fs {
     /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
     pub(crate) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.store.retain(id)?;
+        self.store.tree().retain(id)?;
         self.inodes.note_inode(id);
         answer().inspect_err(|_| self.release_node(id, 1))
     }
@@ -61,7 +61,7 @@ impl Fs {
     /// Keeps an empty value from eviction until its inode's last close; whether it still has its key. The kernel does not tell
     /// which files are locked, so every empty value is treated as a lock file.
     pub(super) fn hold(&self, open: &OpenInode) -> bool {
-        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.store.hold(open.node);
+        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.store.tree().hold(open.node);
         open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
         is_held
     }
@@ -72,7 +72,7 @@ impl Fs {
             return;
         }
         if open.uses.is_held.load(Ordering::Acquire) {
-            self.store.let_go(open.node);
+            self.store.tree().let_go(open.node);
         }
         open.writing
             .iter()

@@ -73,9 +73,10 @@ impl Fs {
     /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
     fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.store.is_attached(open.node)
-            && self.store.is_named(open.node)
-            && let Some(value) = self.store.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
+            && !self.store.records().is_attached(open.node)
+            && self.store.tree().is_named(open.node)
+            && let Some(value) =
+                self.store.reader().open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {
             open.moved.get_or_init(|| Arc::new(value.file));
         }
@@ -212,10 +213,10 @@ impl Fs {
     /// next.
     fn room_to_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
         match (handle.edited(), &handle.writing) {
-            (Some(id), _) => self.store.room_to_write_edited(id, file, at.saturating_add(bytes)),
+            (Some(id), _) => self.store.capacity().room_to_write_edited(id, file, at.saturating_add(bytes)),
             (None, Some(writing)) => {
                 writing.integrity.check_whole()?;
-                let room = self.store.room_to_write_staged(writing.node, file, at, bytes);
+                let room = self.store.capacity().room_to_write_staged(writing.node, file, at, bytes);
                 room.inspect_err(|e| writing.integrity.fail(e))
             }
             (None, None) => Ok(()),
@@ -238,7 +239,7 @@ impl Fs {
 
     /// Fails if the handle edits a value in place that has outgrown the quota.
     fn keeps_edit(&self, handle: &Handle) -> Result<()> {
-        handle.edited().map_or(Ok(()), |id| self.store.keeps_edit(id))
+        handle.edited().map_or(Ok(()), |id| self.store.capacity().keeps_edit(id))
     }
 
     /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
@@ -250,9 +251,10 @@ impl Fs {
         match handle.writing.as_ref().filter(|_| !is_edited) {
             Some(writing) => self
                 .store
+                .writer()
                 .allocate_staged(id, file, &writing.integrity, range)
                 .inspect(|()| _ = writing.step(Event::Sized(range.offset.saturating_add(range.length)))),
-            None => self.store.allocate(id, file, is_edited, range),
+            None => self.store.writer().allocate(id, file, is_edited, range),
         }
     }
 

@@ -61,8 +61,12 @@ impl Fs {
             let (mut errors, links) = (call.errors.lock(), &call.batch.links);
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
-            let has_value =
-                |name| fs.store.child(call.dir, name).is_some_and(|id| !fs.store.is_directory(id));
+            let has_value = |name| {
+                fs.store
+                    .records()
+                    .child(call.dir, name)
+                    .is_some_and(|id| !fs.store.records().is_directory(id))
+            };
             let names = links.iter().zip(errors.iter());
             let names = names
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
@@ -118,7 +122,7 @@ impl Fs {
         writing.await_write();
         // A link that has begun needs no help.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
-        self.store.prepare_to_link(&mut staged, call.dir, &link.name)
+        self.store.writer().prepare_to_link(&mut staged, call.dir, &link.name)
     }
 
     fn link_one(&self, call: &Linking, link: &Link) -> Result<()> {
@@ -133,7 +137,7 @@ impl Fs {
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
             return Err(not_own());
         }
-        self.store.require_epoch(&writing.home, call.batch.epoch)?;
+        self.store.tree().require_epoch(&writing.home, call.batch.epoch)?;
         if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
         }

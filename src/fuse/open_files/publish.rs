@@ -36,12 +36,12 @@ impl Fs {
         }
         if !staged.is_staged() {
             let ends = !still_open && staged.is_published();
-            return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };
+            return if ends { self.store.writer().end_writing(&staged).map(|()| None) } else { Ok(None) };
         }
         let is_created_by_path = writing.state(|write| write.inode == InodeUse::Created { by_key: false });
         staged.is_late = is_created_by_path && (!still_open || writing.state(Write::is_deferred));
         let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
-        let (at, published) = (writing.place(), self.store.publish(&mut staged, still_open));
+        let (at, published) = (writing.place(), self.store.writer().publish(&mut staged, still_open));
         if published.is_ok() {
             stall!("close.published");
             writing.step(Event::Committed);
@@ -58,7 +58,7 @@ impl Fs {
             Err(e) => return Err(e).inspect_err(|e| self.fail(writing, e)),
         };
         self.cache.listing_changed(at.dir);
-        if self.store.has_ttls() && writing.state(|write| write.is_temporary) {
+        if self.store.tree().has_expiry() && writing.state(|write| write.is_temporary) {
             // The kernel has cached it without a time to live.
             self.cache.forget_attributes(writing.node);
         }
@@ -67,7 +67,7 @@ impl Fs {
         let stale = (replaced.is_some() || !created_here).then_some(at);
         if writing.state(|write| write.is_synced)
             && !self.always_syncs()
-            && let Err(e) = self.store.sync_value(writing.node, writing.file.awaited(), false)
+            && let Err(e) = self.store.attributes().sync_value(writing.node, writing.file.awaited(), false)
         {
             self.cache.after_forgetting(stale, || ());
             return Err(e);
@@ -88,7 +88,13 @@ impl Fs {
         let at = writing.place();
         let yields =
             |key: &NodeId| writing.state(|write| rules::empty_yields_to(write, *key)) && writing.is_empty();
-        match self.store.child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.store.attr(key)) {
+        match self
+            .store
+            .records()
+            .child(at.dir, &at.name)
+            .filter(yields)
+            .map_or(Ok(None), |key| self.store.tree().attr(key))
+        {
             Err(e) if e.kind() == Kind::NotFound => Ok(false),
             key => Ok(key?.is_some_and(|key| key.attr.size_bytes > 0)),
         }

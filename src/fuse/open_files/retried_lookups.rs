@@ -265,7 +265,7 @@ pub(crate) mod tests {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (path, settings) = (dir.path().join("store"), StoreSettings::default());
         let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
-        removals.store().stop_keeper();
+        removals.store().lifecycle().stop_keeper();
         let top = removals.store().tenant_node(&Tenant::default_tenant()).unwrap();
         let inodes = Inodes::new(removals.store(), top);
         (

@@ -36,8 +36,10 @@ impl Fs {
 
     /// Whether a request failed since its inode, no directory, has lost its key.
     pub(super) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
-        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.is_directory(id)
+        let is_lost = || !self.store.tree().is_named(id) || self.store.lifetimes().has_expired(id);
+        matches!(e.kind(), Kind::Stale | Kind::NotFound)
+            && is_lost()
+            && !self.store.records().is_directory(id)
     }
 
     /// The answer to a request whose inode has lost its key. By path, the kernel looks it up once more and checks permissions anew.
@@ -63,7 +65,7 @@ impl Fs {
         let at = self.key_of(who, id);
         let done = change(at);
         // An overwrite that has read the attributes before this change is linked by the time this returns.
-        self.store.wait_for_publication(at);
+        self.store.attributes().wait_for_publication(at);
         // What was changed may be the old value alone.
         if self.key_of(who, id) != at && done.as_ref().err().is_none_or(|e| self.has_lost_key(at, e)) {
             return Err(Error::raced());

@@ -35,7 +35,11 @@ impl Fs {
 
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {
         let Some(writing) = handle.write() else {
-            return self.store.sync_value(handle.open.node, handle.file.awaited(), data_only).map(|()| None);
+            return self
+                .store
+                .attributes()
+                .sync_value(handle.open.node, handle.file.awaited(), data_only)
+                .map(|()| None);
         };
         // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
         // Nor does an empty value on another writer's inode, which must keep its locks.
@@ -56,7 +60,11 @@ impl Fs {
         let stale = if publishes { self.publish(writing, true)? } else { None };
         // An overwrite has no name yet: its publication syncs it.
         if writing.integrity.is_published() {
-            self.store.sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;
+            self.store.attributes().sync_value(
+                writing.node,
+                handle.file.awaited(),
+                data_only && !publishes,
+            )?;
         }
         handle.check_whole().map(|()| stale)
     }

@@ -116,8 +116,10 @@ impl Fs {
         reply: ReplyWrite,
     ) {
         // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
-        let needs_grant =
-            || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
+        let needs_grant = || {
+            self.handle(request.fh)
+                .is_ok_and(|handle| self.store.capacity().needs_grant(handle.written_node()))
+        };
         let needs_room = || self.store.capacity().may_refuse_write(data.len() as u64);
         // An edit in place that outgrows the quota evicts its own value, which may sync.
         let may_sync =
@@ -178,7 +180,7 @@ impl Fs {
                 });
             }
             // An unnamed file has no FLUSH that would free its room.
-            Err(e) if may_evict && !self.store.has_ample_room() => {
+            Err(e) if may_evict && !self.store.disk().has_ample_room() => {
                 let writing = self.pending_write_of(request.fh);
                 if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {
                     writing.staged.lock().free_lost_room();

@@ -66,8 +66,9 @@ impl Fs {
 
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
         let dir = self.inodes.node(dir)?;
-        let staged =
-            self.new_owner(op.who, dir, mode)?.stage(|owner| self.store.stage_unnamed(dir, owner))?;
+        let staged = self
+            .new_owner(op.who, dir, mode)?
+            .stage(|owner| self.store.writer().stage_unnamed(dir, owner))?;
         self.opens.spare_descriptors(op.who, staged.file())?;
         let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
         writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
@@ -96,7 +97,7 @@ impl Fs {
             // A link into another directory stands for a copy, which programs make on EXDEV. Within one directory they expect no
             // EXDEV, and fall back on EPERM (docs/clients.md names them).
             return reply.error(match (self.inodes.node(ino), self.inodes.node(new.parent)) {
-                (Ok(id), Ok(dir)) if !self.store.stands_in(id, dir) => fuser::Errno::EXDEV,
+                (Ok(id), Ok(dir)) if !self.store.tree().stands_in(id, dir) => fuser::Errno::EXDEV,
                 _ => fuser::Errno::EPERM,
             });
         };
@@ -118,7 +119,7 @@ impl Fs {
         let _open = self.open_ref(writing.node, None).map_err(|_| gone())?;
         let names = [to];
         let _name = self.writes.lock(&names, Some(writing.node));
-        self.store.give_way(to.dir, &to.name)?;
+        self.store.namespace().give_way(to.dir, &to.name)?;
         self.refuse_taken(to)?;
         if writing.step(Event::LinkBegun(to.clone())) == Action::Refuse {
             return Err(gone());
@@ -137,10 +138,10 @@ impl Fs {
 
     fn publish_as(&self, who: Caller, writing: &PendingWrite, to: &EntryName) -> Result<()> {
         let client = self.opens.processes.opener(who);
-        self.store.name(&mut writing.staged.lock(), to.dir, &to.name, client)?;
+        self.store.writer().name(&mut writing.staged.lock(), to.dir, &to.name, client)?;
         // The caller tells the kernel of the entry.
         if let Err(e) = self.publish(writing, true) {
-            self.store.unname(&writing.staged.lock());
+            self.store.writer().unname(&writing.staged.lock());
             // Only the sync has failed, and the kernel takes the name for free.
             let stale = writing.integrity.is_published().then(|| to.clone());
             self.cache.after_forgetting(stale, || ());

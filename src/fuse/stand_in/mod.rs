@@ -121,7 +121,8 @@ impl Fs {
     /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
     /// not run on an event loop.
     pub(super) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
-        self.refused_put(who, name).map_or(Ok(()), |at| self.store.supersede_name(at.dir, &at.name))
+        self.refused_put(who, name)
+            .map_or(Ok(()), |at| self.store.stand_in_state().supersede_name(at.dir, &at.name))
     }
 
     /// Has the kernel release the directory's lock and walk the path again, so that the call waits there.

@@ -51,7 +51,7 @@ impl Fs {
         let Ok(dir) = self.inodes.node(name.parent) else { return };
         self.note_search(who, dir);
         self.inodes.adopt_name(dir, &name.name);
-        if let Err(e) = self.store.learn_directory(dir, &name.name) {
+        if let Err(e) = self.store.stand_in_state().learn_directory(dir, &name.name) {
             log::debug!("cannot give the stand-in a directory of the store: {e}");
         }
     }
@@ -66,13 +66,13 @@ impl Fs {
         let credentials = who.credentials();
         let user = User::of(&credentials);
         // A capability admits its holder in the store too. A caller whom the permissions do not admit has one.
-        if !credentials.searches_everywhere() && self.store.may_search(&user, dir) {
+        if !credentials.searches_everywhere() && self.store.stand_in_state().may_search(&user, dir) {
             self.inodes.note_search(dir, user);
         }
     }
 
     fn judge_walk(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
-        if self.store.opening_store().is_none() {
+        if self.store.disk().opening_store().is_none() {
             return self.judge(who, asked, about);
         }
         if self.stand_in.as_ref().is_some_and(|it| it.retrying.lock().remove(&who.tid)) {

@@ -102,14 +102,15 @@ impl ReleasePlan {
         }
         let root = Arc::new(root);
         self.empty_large_cache(&fs, mountpoint, connection);
-        fs.store.prepare_hand_over();
-        let drain_wait = if fs.store.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
+        fs.store.recovery().prepare_hand_over();
+        let drain_wait =
+            if fs.store.disk().opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
         fs.cache.pause_catching_up(true);
         let drained = self.drain(&fs, &root, Drain::begin(drain_wait, Instant::now()));
         fs.cache.pause_catching_up(false);
         drained?;
         tell_given_up(&fs.opens.needing_the_daemon(), drain_wait);
-        fs.store.note_hand_over();
+        fs.store.recovery().note_hand_over();
         fs.inodes.end_journal(fs.opens.nodes());
         self.ask_again()
     }
@@ -127,7 +128,7 @@ impl ReleasePlan {
             done?;
             fs.outwait(left, &mut drain);
             // Calls would otherwise wait while the stop syncs all that was written meanwhile.
-            if let Err(e) = fs.store.sync_names() {
+            if let Err(e) = fs.store.horizon().sync_names() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }

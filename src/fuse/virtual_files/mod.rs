@@ -153,14 +153,15 @@ impl Fs {
         if v.scope == 0 {
             Ok(self.settings.tenant.clone())
         } else {
-            self.store.tenant_in_slot(v.scope).map(Some)
+            self.store.tree().tenant_in_slot(v.scope).map(Some)
         }
     }
 
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
-        let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.node_in_slot(v.scope) };
-        let above = dir.and_then(|d| self.store.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
+        let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.tree().node_in_slot(v.scope) };
+        let above =
+            dir.and_then(|d| self.store.tree().attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
             VirtualFile::Directory => (FileType::Directory, 0o555),

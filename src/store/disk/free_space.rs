@@ -166,7 +166,7 @@ impl Disk {
     }
 
     /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.
-    pub(in crate::store) fn has_ample_room(&self) -> bool {
+    pub(crate) fn has_ample_room(&self) -> bool {
         self.headroom.ample_now().is_some()
     }
 }

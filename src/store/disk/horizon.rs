@@ -277,13 +277,13 @@ impl Horizon {
 
     /// Predicts whether a file created at about the time `created` must be synced before it is published. Unlike
     /// [`Horizon::syncs`], this needs no system call.
-    pub(in crate::store) fn is_behind_horizon(&self, created: Timespec) -> bool {
+    pub(crate) fn is_behind_horizon(&self, created: Timespec) -> bool {
         created < self.times.lock().next
     }
 
     /// Syncs the filesystem and advances the horizon to now. Callers that arrive during a sync share the next
     /// one. Fails after a writeback error, until the values that may be damaged are deleted.
-    pub(in crate::store) fn sync_names(&self) -> Result<()> {
+    pub(crate) fn sync_names(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
         let mut moved = self.moved.lock();
         if *moved > before {

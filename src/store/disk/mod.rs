@@ -235,11 +235,11 @@ impl Disk {
         if (uid, gid) == self.daemon { Ok(()) } else { os::chown(fd, Some(uid), Some(gid)) }
     }
 
-    pub(super) fn has_acls(&self) -> bool {
+    pub(crate) fn has_acls(&self) -> bool {
         self.has_acls.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_acls(&self) {
+    pub(crate) fn note_acls(&self) {
         if !self.has_acls.swap(true, Ordering::Relaxed)
             && let Err(e) = os::xattr_set(&self.data, ACLS_XATTR, b"1", XattrMode::Set)
         {

@@ -228,10 +228,8 @@ impl DiskCheck {
     /// Sets `last_error`. The status is public, so `cause` names no key. The store's path is in the mount table too.
     fn note_disk_cause(&self, cause: &str, is_failure: bool) {
         let advice = if is_failure { " (the kernel's log says more)" } else { "" };
-        self.errors.note_error(format!(
-            "the disk of the store {}: {cause}{advice}",
-            self.root.path.as_path().display()
-        ));
+        self.errors
+            .note_error(format!("the disk of the store {}: {cause}{advice}", self.root.path.display()));
     }
 
     /// The number of requests that failed with an error of the disk, by errno.

@@ -60,7 +60,7 @@ pub(in crate::store) struct Evicted {
 
 impl Evicting {
     /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
-    pub(in crate::store) fn evict_to_percent(&self, to_percent: u8) -> u64 {
+    pub(crate) fn evict_to_percent(&self, to_percent: u8) -> u64 {
         self.evict_down_to(percent(self.quotas.quota_bytes(), to_percent))
     }
 

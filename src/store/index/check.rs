@@ -39,7 +39,7 @@ pub(in crate::store) struct Guard<'a> {
     /// `None` only while the guard is being released.
     pub(in crate::store) index: Option<MutexGuard<'a, Index>>,
     of: &'a Checked,
-    changed: bool,
+    pub(in crate::store) changed: bool,
     #[cfg(test)]
     accesses_before: u64,
 }

@@ -1,7 +1,5 @@
 //! Starts and closes a store.
 
-use std::sync::Arc;
-
 use super::Lifecycle;
 use crate::error::Result;
 use crate::os::memory;
@@ -12,7 +10,7 @@ use crate::store::threads::turn::Turn;
 impl Lifecycle {
     /// Recovers the store whose parts were just built, and starts its threads, except the keeper.
     pub(in crate::store) fn start(
-        self: &Arc<Self>,
+        &self,
         stop: Option<Mark>,
         has_room: bool,
         progress: &mut dyn FnMut(&str, u64),

@@ -180,12 +180,12 @@ impl Lifetimes {
     }
 
     /// The time until a value expires; `None` if it never does.
-    pub(in crate::store) fn time_left(&self, id: NodeId) -> Option<Duration> {
+    pub(crate) fn time_left(&self, id: NodeId) -> Option<Duration> {
         self.deadline(id).map(|deadline| time_between(Timespec::now(), deadline))
     }
 
     /// Returns whether a value has expired. It stays in the index, as a miss, until the keeper deletes it.
-    pub(in crate::store) fn has_expired(&self, id: NodeId) -> bool {
+    pub(crate) fn has_expired(&self, id: NodeId) -> bool {
         self.ttls.is_used() && self.index.lock().has_expired(id, Timespec::now())
     }
 
@@ -208,7 +208,7 @@ impl Lifetimes {
     }
 
     /// Sets the TTL of a staged or unlinked file. Returns whether it had one.
-    pub(in crate::store) fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
+    pub(crate) fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
         if seconds.is_some() {
             // Without the mark, the next start would ignore the keys' own TTLs.
             self.set_mark(OWN_MARK_XATTR, &self.ttls.own)?;

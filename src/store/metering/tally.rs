@@ -68,7 +68,7 @@ impl Tally {
 
     /// Adds a put's obstacles, for each of which `unevictable` gives all bytes that stay. Once no more than
     /// `harmless_bytes` stay, that sum stands for the firmer obstacles too, since some are slow to count.
-    pub(super) fn with_obstacles(
+    pub(in crate::store) fn with_obstacles(
         mut self,
         harmless_bytes: u64,
         unevictable: impl Fn(Obstacle) -> u64,

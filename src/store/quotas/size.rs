@@ -66,7 +66,7 @@ impl Sizes {
 
 impl Quotas {
     /// Applies a mount's settings, and forgets the quota of an earlier mount.
-    pub(in crate::store) fn set_mount_sizes(&self, mount: MountSizes) {
+    pub(crate) fn set_mount_sizes(&self, mount: MountSizes) {
         if mount.kept_quota.is_none()
             && let Err(e) = self.disk.spare().retry(|| os::xattr_remove(self.disk.data(), XATTR))
         {
@@ -110,7 +110,7 @@ impl Quotas {
     }
 
     /// The quota as it was given, and the size of the filesystem that a share refers to.
-    pub(in crate::store) fn quota_setting(&self) -> (DiskAmount, u64) {
+    pub(crate) fn quota_setting(&self) -> (DiskAmount, u64) {
         let sizes = self.sizes.lock();
         (sizes.quota, sizes.disk_bytes)
     }

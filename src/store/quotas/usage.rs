@@ -21,7 +21,7 @@ impl Quotas {
 
     /// Returns whether keys would have to be evicted, for the store's quota or `--max-keys`, before another `bytes` can
     /// be published.
-    pub(in crate::store) fn must_evict_for(&self, bytes: u64) -> bool {
+    pub(crate) fn must_evict_for(&self, bytes: u64) -> bool {
         let (index, adds) = (self.index.lock(), Usage { bytes, keys: 1 });
         [Limit::Quota, Limit::MaxKeys]
             .into_iter()
@@ -69,7 +69,7 @@ impl Quotas {
     }
 
     /// The used bytes, the keys and the quota of one tenant, or of the whole store.
-    pub(in crate::store) fn usage(&self, tenant: Option<&Tenant>) -> (u64, u64, u64) {
+    pub(crate) fn usage(&self, tenant: Option<&Tenant>) -> (u64, u64, u64) {
         let index = self.index.lock();
         let quota = self.quota_bytes();
         let of_tenant = tenant

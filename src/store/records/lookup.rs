@@ -51,31 +51,31 @@ impl Records {
 
     /// Finds the entry `name` of a directory, unless a removal hides it. Does not increase the node's reference
     /// count.
-    pub(in crate::store) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
+    pub(crate) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         let index = self.index.lock();
         index.child(parent, name).filter(|id| !index.is_hidden(*id))
     }
 
     /// A node's parent directory and name; for an unlinked node, the last ones that it had.
-    pub(in crate::store) fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
+    pub(crate) fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
         let index = self.index.lock();
         let node = index.get(id)?;
         Ok((index.parent_of(node), node.name.clone()))
     }
 
     /// Returns whether a node, linked or not, is a directory.
-    pub(in crate::store) fn is_directory(&self, id: NodeId) -> bool {
+    pub(crate) fn is_directory(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
     }
 
     /// Returns whether a node is the top directory of a tenant.
-    pub(in crate::store) fn is_tenant_dir(&self, id: NodeId) -> bool {
+    pub(crate) fn is_tenant_dir(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok() && index.is_tenant_dir(id.slot())
     }
 
     /// Returns whether a node is a directory without a record.
-    pub(in crate::store) fn is_implied(&self, id: NodeId) -> bool {
+    pub(crate) fn is_implied(&self, id: NodeId) -> bool {
         self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
     }
 
@@ -99,7 +99,7 @@ impl Records {
     }
 
     /// Returns whether a linked node has a pin without an end.
-    pub(in crate::store) fn is_pinned(&self, id: NodeId) -> bool {
+    pub(crate) fn is_pinned(&self, id: NodeId) -> bool {
         self.index.lock().is_pinned_for_ever(id)
     }
 
@@ -123,7 +123,7 @@ impl Records {
     }
 
     /// The current epoch of a tenant. Fails if there is no such tenant.
-    pub(in crate::store) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
+    pub(crate) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
         let index = self.index.lock();
         let node = index.child(ROOT, tenant.as_str().as_bytes());
         let node = node.ok_or_else(|| unknown(tenant))?;
@@ -131,13 +131,13 @@ impl Records {
     }
 
     /// The current epoch of the tenant that a node belongs to.
-    pub(in crate::store) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
+    pub(crate) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
         let index = self.index.lock();
         Ok(Arc::clone(&index.tenant_of(id)?.home))
     }
 
     /// Returns whether a linked value is served from the attached directory.
-    pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
+    pub(crate) fn is_attached(&self, id: NodeId) -> bool {
         self.attached().is_some() && self.index.lock().is_attached(id)
     }
 

@@ -24,7 +24,7 @@ pub(crate) enum BaselineOwner {
 
 impl Removing {
     /// Drops the ledger's rows of deleted tenants, except those of the latest ones.
-    pub(in crate::store) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
+    pub(crate) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
         let storage = &self.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;
         let trash: BTreeSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();

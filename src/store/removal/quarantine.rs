@@ -80,7 +80,7 @@ impl Removing {
     }
 
     /// Counts the files that no removal deletes.
-    pub(in crate::store) fn leftovers(&self) -> Result<Leftovers> {
+    pub(crate) fn leftovers(&self) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for file in self.quarantined()?.into_iter().filter(|file| file.owner.is_none()) {
             *left.quarantined.entry(file.found_in.to_string()).or_default() += 1;

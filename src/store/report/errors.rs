@@ -71,7 +71,7 @@ impl Errors {
     }
 
     /// Records an error of the whole store, for the status.
-    pub(in crate::store) fn note_error(&self, message: String) {
+    pub(crate) fn note_error(&self, message: String) {
         self.note_error_about(About::Store, message);
     }
 
@@ -84,7 +84,7 @@ impl Errors {
     }
 
     /// Records the error of a recurring task, or clears it if the task succeeded. `what` begins the message: "cannot ...".
-    pub(in crate::store) fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
+    pub(crate) fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
         match done {
             Ok(_) => _ = self.0.lock().by_subject.remove(&About::Work(what)),
             Err(e) => self.note_error_about(About::Work(what), format!("{what}: {e}")),

@@ -82,7 +82,7 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    pub(in crate::store) fn subscribe(&self) -> mpsc::Receiver<Event> {
+    pub(crate) fn subscribe(&self) -> mpsc::Receiver<Event> {
         let (sender, receiver) = mpsc::channel();
         *self.subscriber.lock() = Some(sender);
         receiver

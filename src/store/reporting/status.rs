@@ -1,7 +1,6 @@
 //! The store's part of the status object, and its figures for statfs(2).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
@@ -146,7 +145,7 @@ impl Reporter {
     ///
     /// # Errors
     /// [`crate::error::Kind::UnknownTenant`].
-    pub(crate) fn status_of(self: &Arc<Self>, tenant: &Tenant) -> Result<StoreStatus> {
+    pub(crate) fn status_of(&self, tenant: &Tenant) -> Result<StoreStatus> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
         let mut status = self.status_with(&tenant_epoch.counters);
         status.tenants.retain(|t| t.name == tenant.as_str());
@@ -163,12 +162,12 @@ impl Reporter {
     }
 
     /// A snapshot of the store's state.
-    pub(crate) fn status(self: &Arc<Self>) -> StoreStatus {
+    pub(crate) fn status(&self) -> StoreStatus {
         self.status_with(self.counters.get().counters())
     }
 
     /// The status of the whole store, with the `counters` of the store or of one tenant.
-    fn status_with(self: &Arc<Self>, counters: &Counters) -> StoreStatus {
+    fn status_with(&self, counters: &Counters) -> StoreStatus {
         self.watch.sample_writes();
         self.hits.commit_misses();
         let attached = self.recovery.attached_status();

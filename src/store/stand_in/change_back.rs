@@ -2,8 +2,6 @@
 //!
 //! Clients wait meanwhile, so each step has a limit for each tenant. What is not carried counts as evicted.
 
-use std::sync::Arc;
-
 use super::StandInState;
 use super::directories::carry_directories;
 use super::outline::Outline;
@@ -15,11 +13,7 @@ use crate::store::root::root_file::read_root_file;
 impl StandInState {
     /// Carries a stand-in's state into this store. `last` is the outline of the store that served before it.
     /// If the stand-in is lost, the values that it has superseded are still dropped.
-    pub(crate) fn change_back(
-        self: &Arc<Self>,
-        stand_in: Option<&StandInState>,
-        last: &Outline,
-    ) -> Result<()> {
+    pub(crate) fn change_back(&self, stand_in: Option<&StandInState>, last: &Outline) -> Result<()> {
         let is_replacement = last.is_of_another(&self.root);
         let is_blank = is_replacement && self.is_blank();
         let list = read_root_file(&self.root.dir, layout::SUPERSEDED, "the list of superseded keys")?;

@@ -1,7 +1,6 @@
 //! The change back for tenants and directories, which programs go on using.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 
 use super::StandInState;
 use super::access::User;
@@ -19,7 +18,7 @@ pub(in crate::store) type Alike = HashMap<NodeId, NodeId>;
 
 struct Carrier<'a> {
     stand_in: &'a StandInState,
-    store: &'a Arc<StandInState>,
+    store: &'a StandInState,
     /// The store is on a new drive, and has no settings of its own.
     is_blank: bool,
     alike: Alike,
@@ -28,7 +27,7 @@ struct Carrier<'a> {
 }
 
 /// Gives the store the stand-in's tenants and directories, and the changes to their settings.
-pub(super) fn carry_directories(stand_in: &StandInState, store: &Arc<StandInState>, is_blank: bool) -> Alike {
+pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, is_blank: bool) -> Alike {
     let alike = Alike::from([(ROOT, ROOT)]);
     let mut carrier = Carrier { stand_in, store, is_blank, alike, records_left: 0 };
     if let Err(e) = carrier.carry_settings(ROOT, ROOT) {

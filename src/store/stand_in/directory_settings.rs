@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -155,7 +154,7 @@ impl StandInState {
 
     /// Makes a tenant or a directory with these settings. A directory never appears without its ACLs.
     pub(in crate::store) fn make_described(
-        self: &Arc<Self>,
+        &self,
         parent: NodeId,
         name: &[u8],
         directory: &Directory,

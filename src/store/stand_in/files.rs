@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::sync::Arc;
 
 use super::StandInState;
 use super::directories::Alike;
@@ -54,7 +53,7 @@ impl StandInState {
 
     /// Puts the stand-in's files that were `written` during a scan.
     pub(in crate::store) fn carry_files(
-        self: &Arc<Self>,
+        &self,
         stand_in: &StandInState,
         written: &KeysByTenant,
         alike: &Alike,
@@ -79,7 +78,7 @@ impl StandInState {
         self.records.child(dir, &name).filter(|id| !self.records.is_directory(*id))
     }
 
-    fn carry_file(self: &Arc<Self>, stand_in: &StandInState, id: NodeId, alike: &Alike) -> Result<()> {
+    fn carry_file(&self, stand_in: &StandInState, id: NodeId, alike: &Alike) -> Result<()> {
         let (parent, name) = stand_in.tree.place(id)?;
         let Some(&dir) = alike.get(&parent) else {
             return Err(Error::new(Kind::AccessDenied, "its directory is not the same in the store"));

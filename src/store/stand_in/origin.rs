@@ -4,7 +4,6 @@
 //! the change against the store's true owner. A directory that a program has made or moved has no origin.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 
 use super::StandInState;
 use super::directory_settings::Directory;
@@ -23,7 +22,7 @@ const ORIGIN: &str = "user.fencefs.origin";
 impl StandInState {
     /// Gives this stand-in the outline's tenants that it lacks. One that `is_new` also gets the settings of the
     /// directories that every store has.
-    pub(crate) fn adopt_tenants(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
+    pub(crate) fn adopt_tenants(&self, outline: &Outline, is_new: bool) -> Result<()> {
         self.raise_epochs(&outline.epochs(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
         {
@@ -47,7 +46,7 @@ impl StandInState {
     }
 
     /// Gives this stand-in the whole outline. It does so only once, so that a deleted directory stays away.
-    pub(crate) fn adopt_outline(self: &Arc<Self>, outline: &Outline, is_new: bool) -> Result<()> {
+    pub(crate) fn adopt_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
         if self.root.dir.stat(layout::OUTLINE)?.is_some() {
             return Ok(());
         }
@@ -60,7 +59,7 @@ impl StandInState {
         self.save_outline(Some(&Outline::default()))
     }
 
-    fn adopt_directory(self: &Arc<Self>, path: &str, directory: &Directory) -> Result<()> {
+    fn adopt_directory(&self, path: &str, directory: &Directory) -> Result<()> {
         let Some((parent, name)) = self.place_of_path(path) else { return Ok(()) };
         self.note_origin(self.make_described(parent, &name, directory)?)
     }

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -230,7 +229,7 @@ impl StandInState {
 
     /// Makes the tenants and directories of the `last` store, which this one replaces. A store that `is_blank` also
     /// gets the settings of those that exist.
-    pub(in crate::store) fn continue_outline(self: &Arc<Self>, last: &Outline, is_blank: bool) {
+    pub(in crate::store) fn continue_outline(&self, last: &Outline, is_blank: bool) {
         for (path, directory) in last.directories() {
             let made = match (self.node_of_path(path), self.place_of_path(path)) {
                 (Some(id), _) if is_blank => self.configure(id, directory),

@@ -4,7 +4,6 @@
 //! directory from there at its first use, and the kernel then checks the true permissions.
 
 use std::fs::File;
-use std::sync::Arc;
 
 use super::StandInState;
 use super::directory_settings::Directory;
@@ -21,7 +20,7 @@ use crate::store::lifetimes::retention::until_of;
 
 impl StandInState {
     /// Makes a directory that this stand-in lacks, if the store has its record.
-    pub(crate) fn learn_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn learn_directory(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         let is_missing = || self.records.child(parent, name).is_none();
         let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
         let Some(record) = self.stored_record(parent, name, RecordKind::Directory)? else { return Ok(()) };
@@ -40,7 +39,7 @@ impl StandInState {
     }
 
     /// Makes a missing directory that a program still uses. Without a record, it gets its parent's owner and mode.
-    pub(crate) fn recall_directory(self: &Arc<Self>, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn recall_directory(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         self.learn_directory(parent, name)?;
         match self.records.child(parent, name) {
             Some(_) => Ok(()),

@@ -533,7 +533,7 @@ fn eviction_takes_legacy_values_in_order() {
             StoreSettings { quota: quota(1 << 20), policy: PolicyName::Fifo, ..attaching(dir.path(), &[]) };
         let bench = Bench::new(settings);
         let order: Vec<Vec<u8>> = {
-            let index = bench.index.lock();
+            let index = bench.index().lock();
             index.order.all().iter().map(|(s, _)| index.at(*s).name.to_vec()).collect()
         };
         if migrated {

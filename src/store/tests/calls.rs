@@ -149,17 +149,17 @@ fn outcome(operation: Operation, durability: Durability, extras: Extras) -> Tree
 /// and checks it again.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
     // A value whose own sync fails may have lost data. The next check of the disk deletes it.
-    let health = bench.disk.health();
+    let health = bench.disk().health();
     let mut after = after.clone();
     if (health.has_ever_failed() || !health.damaged().is_empty()) && done.is_err() {
         while health.is_failed() || health.has_loss() || !health.damaged().is_empty() {
-            bench.check_disk(false);
+            bench.disk_check().check_disk(false);
         }
         after.remove(&("default".to_owned(), b"k".to_vec()));
     }
     let after = &after;
     // Finish directory renames, as the keeper would.
-    bench.advance_relocations(usize::MAX, Turn::endless());
+    bench.mover().advance_relocations(usize::MAX, Turn::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
     let (mut wrong, now) = (bench.check(), tree(bench));
@@ -178,7 +178,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         if tree(bench) != now {
             wrong.push("a restart brings another state".to_owned());
         }
-        bench.advance_relocations(usize::MAX, Turn::endless());
+        bench.mover().advance_relocations(usize::MAX, Turn::endless());
         bench.sound();
     }
     wrong

@@ -35,7 +35,7 @@ fn rich() -> Bench {
 
 /// Returns what a start must restore besides the tree: the eviction order, attributes and totals.
 fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
-    let index = store.index.lock();
+    let index = store.index().lock();
     let named = |slot| {
         let tenant = index.tenant_of(index.id_of(slot)).unwrap().home.tenant.to_string();
         (tenant, index.key_of(slot).unwrap())
@@ -305,15 +305,15 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
             "hidden" => _ = bench.removing().hide(&bench.home(&tenant("a")).unwrap(), &mut Vec::new()),
             _ => bench.remove(&removal).unwrap(),
         }
-        let usage = bench.index.lock().usage;
+        let usage = bench.index().lock().usage;
         Left::by(&mut bench);
         let store = open_pending(&bench.root(), &bench.settings, std::slice::from_ref(&removal)).unwrap();
-        assert_eq!((scanned(&store), store.index.lock().usage), (0, usage), "{stage}");
+        assert_eq!((scanned(&store), store.index().lock().usage), (0, usage), "{stage}");
         assert_eq!((tree(&store), store.check()), (others.clone(), vec![]), "{stage}");
         store.remove(&removal).unwrap();
         store.open_scope(&removal.scope, removal.generation).unwrap();
         store.collect_trash().unwrap();
-        assert_eq!((tree(&store), store.index.lock().hidden.bytes), (others, 0), "{stage}");
+        assert_eq!((tree(&store), store.index().lock().hidden.bytes), (others, 0), "{stage}");
         assert_sound(&store);
     }
 }
@@ -332,12 +332,12 @@ fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
 #[test]
 fn a_hand_over_saves_the_order_before_its_stop() {
     let mut bench = rich();
-    bench.prepare_hand_over();
+    bench.recovery().prepare_hand_over();
     let (order, saved) = (bench.root().join(layout::ORDER), state(&bench));
     let prepared = fs::read(&order).unwrap();
     get(&bench, b"two").unwrap();
     let before = state(&bench);
-    bench.note_hand_over();
+    bench.recovery().note_hand_over();
     bench.close_and_reopen();
     assert_eq!((state(&bench), scanned(&bench), fs::read(&order).unwrap()), (before, 0, prepared));
     bench.reopen();

@@ -145,12 +145,12 @@ fn a_checksum_that_was_made_before_another_edit_is_not_used() {
     let bench = with_checksums();
     let id = put(&bench, b"k", b"old").unwrap();
     let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    let edits = bench.writes.edits_of(id);
+    let edits = bench.writes().edits_of(id);
     let stale = Summed { value: read_sum(&file).unwrap().0, size_bytes: 3, edits };
     let (other, _) = bench.begin_edit(id).unwrap().unwrap();
     other.write_all_at(b"new", 0).unwrap();
     bench.end_edit(id, &other).unwrap();
-    bench.end_edit_with(id, &file, Some(stale)).unwrap();
+    bench.editor().end_edit_with(id, &file, Some(stale)).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"new")));
 }
 
@@ -261,8 +261,8 @@ fn one_crash_causes_one_scan() {
     put(&bench, b"new", b"0123456789").unwrap();
     for _ in 0..2 {
         bench.close_and_reopen();
-        assert!(bench.run_state.is_from_checkpoint());
-        assert!(bench.run_state.was_unclean(), "an older release, which scans, must verify too");
+        assert!(bench.run_state().is_from_checkpoint());
+        assert!(bench.run_state().was_unclean(), "an older release, which scans, must verify too");
         let is_unverified =
             |name: &str| bench.verifies_first(bench.child(default_dir(&bench), name.as_bytes()).unwrap());
         assert_eq!(["read", "new", "bad"].map(is_unverified), [false, false, true]);

@@ -109,10 +109,10 @@ fn a_failed_step_before_the_commit_changes_nothing() {
         for step in *steps {
             for operation in *operations {
                 let mut rig = Rig::new();
-                let before = (tree(&rig.bench), rig.bench.index.lock().node_count());
+                let before = (tree(&rig.bench), rig.bench.index().lock().node_count());
                 rig.failing(step, operation);
                 assert_eq!(before.0, tree(&rig.bench), "{step}");
-                assert_eq!(before.1, rig.bench.index.lock().node_count(), "{step}: nodes leak");
+                assert_eq!(before.1, rig.bench.index().lock().node_count(), "{step}: nodes leak");
                 rig.bench.sound();
                 rig.bench.reopen();
                 assert_eq!(before.0, tree(&rig.bench), "{step}: after a restart");

@@ -127,8 +127,8 @@ fn a_create_that_the_disk_refuses_evicts_one_key_and_is_tried_again() {
 fn a_shortage_that_is_over_costs_one_measurement_and_no_key() {
     let Quiet(bench) = &Quiet::new(StoreSettings::default());
     put(bench, b"k", &VALUE).unwrap();
-    let space = bench.disk.space().unwrap();
-    bench.disk.headroom().note(&os::FsSpace { available_bytes: 0, ..space });
+    let space = bench.disk().space().unwrap();
+    bench.disk().headroom().note(&os::FsSpace { available_bytes: 0, ..space });
     assert_eq!(count("statfs", || stage(bench, default_dir(bench), b"new", b"").unwrap()), 1);
     assert_eq!(names(bench), ["k"]);
 }

@@ -28,7 +28,7 @@ fn child(bench: &Bench, name: &[u8]) -> NodeId {
 fn allocations_are_judged_by_all_that_is_written() {
     let bench = of_size(1024);
     put(&bench, b"k", b"value").unwrap();
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
     let (first, second) = (begin(b"a"), begin(b"b"));
     bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
@@ -59,7 +59,7 @@ fn a_block_that_the_filesystem_adds_does_not_cost_the_earlier_value() {
     let earlier = sampled(&bench, b"earlier", 600);
     let later = sampled(&bench, b"later", 400);
     os::fallocate(earlier.file(), libc::FALLOC_FL_KEEP_SIZE, 600 * KIB, 32 * KIB).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
@@ -72,7 +72,7 @@ fn blocks_that_a_sample_has_missed_do_not_cost_the_earlier_value() {
     os::fallocate(earlier.file(), punch, 0, 600 * KIB).unwrap();
     let later = sampled(&bench, b"later", 500);
     os::fallocate(earlier.file(), 0, 0, 600 * KIB).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
@@ -83,14 +83,14 @@ fn a_value_that_is_truncated_and_written_again_is_the_later_one() {
     os::truncate(rewritten.file(), 0).unwrap();
     let other = sampled(&bench, b"other", 500);
     os::fallocate(rewritten.file(), 0, 0, 600 * KIB).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert_eq!((rewritten.is_doomed(), other.is_doomed()), (true, false));
 }
 
 /// A staged value that the write watch has seen.
 fn sampled(bench: &Bench, name: &[u8], kib: usize) -> Staged {
     let staged = stage(bench, default_dir(bench), name, &vec![1; kib << 10]).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     staged
 }
 
@@ -103,7 +103,7 @@ fn attributes_are_counted() {
     let large = vec![b'x'; 3000];
     bench.set_attribute(node, &file, ("user.large", &large), XattrMode::Set).unwrap();
     let other = put(&bench, b"b", b"value").unwrap();
-    bench.set_key_attribute(other, ("user.large", &large), XattrMode::Set).unwrap();
+    bench.attributes().set_key_attribute(other, ("user.large", &large), XattrMode::Set).unwrap();
     bench.sound();
     bench.set_pinned(node, true).unwrap();
     bench.set_ttl(node, Some(60)).unwrap();
@@ -126,16 +126,16 @@ fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
 }
 
 fn deleted_values_count_until_their_close(bench: &Bench) {
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let mut open = Vec::new();
     for n in 0..5_u8 {
         let node = put(bench, &[b'a' + n], &VALUE).unwrap();
         open.push((bench.keep_open(node), bench.open_value(node, None).unwrap().unwrap()));
         // The kernel keeps a reference to the node of an open file.
-        bench.index.lock().retain(node).unwrap();
+        bench.index().lock().retain(node).unwrap();
         bench.unlink(default_dir(bench), &[b'a' + n]).unwrap();
         bench.records().probe_deleted(usize::MAX);
-        bench.index.lock().release(node, 1);
+        bench.index().lock().release(node, 1);
     }
     assert_eq!(bench.usage(None), (0, 0, 256 * KIB));
     let refused = put(bench, b"f", b"small").unwrap_err();
@@ -147,11 +147,11 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
     put(bench, b"f", b"small").unwrap();
     // The open values and this staged one together exceed the quota.
     let staged = stage(bench, default_dir(bench), b"g", &VALUE).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert!(staged.is_doomed());
     drop((staged, open));
     let staged = stage(bench, default_dir(bench), b"g", &VALUE).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert!(!staged.is_doomed());
     drop(staged);
     bench.sound();
@@ -161,14 +161,14 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
 #[test]
 fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let bench = of_size(256);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
     let (store, file) = (Arc::clone(&bench), Arc::clone(other.file()));
     let look = move || {
         file.write_all_at(&[8; 64 << 10], 64 << 10).unwrap();
-        store.sample_writes();
+        store.watch().sample_writes();
     };
     fail::cfg_callback("publish.link", look).unwrap();
     bench.publish(&mut whole, true).unwrap();
@@ -181,7 +181,7 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
 #[test]
 fn free_space_is_not_looked_for_in_what_is_open() {
     let bench = of_size(1024);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
     assert_eq!(bench.evicting().evict_keys(1, Evictor::Keeper), 1);
@@ -209,11 +209,11 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     // The running store refuses such a quota, but a start still accepts it from the mount's settings.
     bench.settings.quota = Quota { size_bytes: Some(32 * KIB), ..bench.settings.quota };
     bench.reopen();
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let a = child(&bench, b"a");
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(b"in place").unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     bench.closes_edit(a, &file).unwrap();
     bench.end_edit(a, &file).unwrap();
     assert_eq!(names(&bench), ["a", "b"]);
@@ -226,7 +226,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     for name in [b"a", b"b", b"c"] {
         let node = put(&bench, name, &VALUE).unwrap();
         bench.set_pinned(node, true).unwrap();
@@ -260,7 +260,7 @@ fn writers_outlive_their_daemon() {
     bench.open();
     let mut emptied = || {
         while os::stat(&staged).unwrap().size_bytes > 0 {
-            bench.sample_writes();
+            bench.watch().sample_writes();
         }
         staged.write_all(&VALUE).unwrap();
     };
@@ -271,7 +271,7 @@ fn writers_outlive_their_daemon() {
         assert_eq!(get(&bench, b"log").unwrap(), value);
     }
     drop((file, staged));
-    while !bench.writes.may_rest() {
+    while !bench.writes().may_rest() {
         bench.survivors().poll();
     }
     bench.sound();
@@ -290,7 +290,7 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
     bench.evicting().expire_due(Turn::endless());
-    assert_eq!((names(&bench), bench.writes.edited().len()), (vec!["log".to_owned()], 1));
+    assert_eq!((names(&bench), bench.writes().edited().len()), (vec!["log".to_owned()], 1));
 }
 
 /// If an edit outgrows the quota while no daemon runs, the next start evicts that key and no other.
@@ -307,7 +307,7 @@ fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
         file = file.filter(|_| is_written);
         bench.open();
         assert_eq!(names(&bench), ["a", "b"], "written: {is_written}");
-        bench.sample_writes();
+        bench.watch().sample_writes();
         // The new daemon cannot know whether the writer reads too.
         assert!(file.as_ref().is_none_or(|f| os::stat(&**f).unwrap().size_bytes == 320 << 10));
         drop(file);

@@ -34,7 +34,7 @@ fn put_renamed(bench: &Bench, name: &[u8], value: &[u8]) {
 /// Returns the keys in eviction order, next victim first, each with the byte that encodes its use count and queue
 /// (`Heat`).
 fn order(bench: &Bench) -> Vec<(String, u8)> {
-    let index = bench.index.lock();
+    let index = bench.index().lock();
     let name = |slot| String::from_utf8(index.at(slot).name.to_vec()).unwrap();
     index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat.byte())).collect()
 }
@@ -60,7 +60,7 @@ fn the_order_survives_a_clean_stop_and_a_walk() {
         assert_eq!(order(&bench), before, "{policy:?}, by the checkpoint");
         bench.close_and_reopen();
         // A scanning start restores the same order from the file `order`.
-        bench.write_order().unwrap();
+        bench.recovery().write_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}, by the file");
         bench.sound();
@@ -79,8 +79,8 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
         get(&bench, b"a").unwrap();
         let before = order(&bench);
         // Wait for the background writer, which would use the same temporary file.
-        bench.join_order_writer();
-        bench.write_order().unwrap();
+        bench.recovery().join_order_writer();
+        bench.recovery().write_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}");
     }
@@ -91,7 +91,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
 fn an_order_of_the_first_version_is_read() {
     let mut bench = used(PolicyName::Lru);
     let expected = order(&bench);
-    bench.write_order().unwrap();
+    bench.recovery().write_order().unwrap();
     let path = bench.root().join(layout::ORDER);
     let bytes = std::fs::read(&path).unwrap();
     let mut first = b"FENCEFS-ORDER-1\n".to_vec();
@@ -149,7 +149,7 @@ fn a_replaced_value_leaves_its_frequency_to_the_next() {
     }
     let id = bench.child(default_dir(&bench), b"k").unwrap();
     bench.unlink(default_dir(&bench), b"k").unwrap();
-    assert!(bench.index.lock().linked(id).is_err());
+    assert!(bench.index().lock().linked(id).is_err());
     put_renamed(&bench, b"k", b"value");
     assert_eq!(order(&bench)[0].1 & 31, 1, "what its user deleted is forgotten");
 }

@@ -292,7 +292,7 @@ fn the_eviction_order_outlasts_a_clean_stop() {
     bench.close_and_reopen();
     assert_eq!(bench.counters.scanned.load(std::sync::atomic::Ordering::Relaxed), 0, "as the stop left them");
     assert_eq!(pathless(&bench), sorted(&[b"/1", b"/2", b"/3"]));
-    let index = bench.index.lock();
+    let index = bench.index().lock();
     let order: Vec<_> =
         index.order.all().into_iter().map(|(slot, _)| slot).map(|s| index.key_of(s).unwrap()).collect();
     assert_eq!(order.len(), 3);
@@ -303,14 +303,14 @@ fn the_eviction_order_outlasts_a_clean_stop() {
 #[test]
 fn a_tenant_that_holds_one_is_not_empty() {
     let bench = Bench::new(StoreSettings::default());
-    let nodes = bench.index.lock().node_count();
+    let nodes = bench.index().lock().node_count();
     bench.make_own_tenant(b"t", 0o755).unwrap();
     let dir = bench.unspelled(&tenant("t")).unwrap();
     put_in(&bench, dir, b"a//b", b"v").unwrap();
     assert_eq!(bench.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
     bench.unlink(dir, b"a//b").unwrap();
     bench.remove_tenant(b"t").unwrap();
-    assert_eq!(bench.index.lock().node_count(), nodes, "nodes leak");
+    assert_eq!(bench.index().lock().node_count(), nodes, "nodes leak");
     assert_eq!(bench.stage(dir, b"late//r", RecordKind::File, owner()).unwrap_err().kind(), Kind::NotFound);
     bench.sound();
 }
@@ -363,7 +363,7 @@ fn a_node_has_its_own_key_and_no_other() {
     let bench = imported(StoreSettings::default(), &keys);
     for own in &keys {
         let id = bench.records().find_key(&tenant("default"), &key(own)).unwrap().unwrap();
-        let matches = keys.iter().filter(|other| bench.index.lock().has_key(id.slot(), &key(other)));
+        let matches = keys.iter().filter(|other| bench.index().lock().has_key(id.slot(), &key(other)));
         assert_eq!(matches.collect::<Vec<_>>(), [own]);
     }
 }

@@ -47,7 +47,7 @@ fn the_records_of_a_tenant_stay_known() {
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
     // Stop the keeper, which would verify the records too.
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     fill(&bench, "a");
     let tenant_epoch = bench.home(&tenant("a")).unwrap();
     for path in records(&bench.root()) {

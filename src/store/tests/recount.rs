@@ -20,7 +20,7 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
         os::truncate(&*file, 8192).unwrap();
         bench.meter().recount_waiting();
         assert_eq!(bench.usage(None).0, 8192);
-        assert_eq!(bench.index.lock().recounts.next(), None);
+        assert_eq!(bench.index().lock().recounts.next(), None);
     }
 }
 
@@ -30,13 +30,13 @@ fn a_check_finds_what_differs_from_the_disk() {
     let dir = bench.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     put_in(&bench, dir, b"k", b"value").unwrap();
     put(&bench, b"grown", b"value").unwrap();
-    assert_eq!(bench.check_against_disk().unwrap(), [""; 0]);
+    assert_eq!(bench.reporter().check_against_disk().unwrap(), [""; 0]);
     std::fs::write(bench.record(b"grown"), [7; 8192]).unwrap();
     std::fs::remove_file(bench.record(b"d/k")).unwrap();
     let differs = "1 records of tenant default occupy 8192 bytes on the disk, and 4096 were counted; the count is corrected";
     let missing = "1 records of tenant default are counted, and missing from the disk";
-    assert_eq!(bench.check_against_disk().unwrap(), [differs, missing]);
-    assert_eq!(bench.check_against_disk().unwrap(), [missing]);
+    assert_eq!(bench.reporter().check_against_disk().unwrap(), [differs, missing]);
+    assert_eq!(bench.reporter().check_against_disk().unwrap(), [missing]);
 }
 
 /// For some lengths of the key, only the checksum pushes the record's attribute out of the inode and into a block.
@@ -50,11 +50,11 @@ fn the_block_of_a_dropped_checksum_is_not_counted_during_an_edit() {
     bench.change_tenant_limits(&Tenant::default_tenant(), never_evicts).unwrap();
     for length in (1..80).step_by(4) {
         let id = put(&bench, &vec![b'k'; length], b"value").unwrap();
-        let promised = bench.index.lock().promised();
+        let promised = bench.index().lock().promised();
         let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-        assert_eq!(bench.index.lock().promised(), promised, "the close needs the block again");
+        assert_eq!(bench.index().lock().promised(), promised, "the close needs the block again");
         let on_disk = os::stat(&*file).unwrap().allocated_bytes();
-        assert_eq!(bench.index.lock().counted_bytes(id), on_disk, "a key of {length} bytes");
+        assert_eq!(bench.index().lock().counted_bytes(id), on_disk, "a key of {length} bytes");
         bench.end_edit(id, &file).unwrap();
     }
     bench.sound();

@@ -673,17 +673,17 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
 #[test]
 fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let entries = || {
         bench.evicting().keep();
-        bench.index.lock().tenants_in_use()
+        bench.index().lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
     let open = bench.child(dirs[2], b"value").unwrap();
     bench.retain(open).unwrap();
     bench
-        .errors
+        .errors()
         .note_error_about(crate::store::report::errors::About::Keys(tenant("gone")), "cannot evict".into());
     // Run the removal twice, as the removal agent does if its acknowledgement fails.
     bench.remove(&global(1)).unwrap();
@@ -704,7 +704,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
 #[test]
 fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
     let bench = Bench::new(StoreSettings::default());
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     for n in 0..20 {
         // Create each tenant before deleting the previous one, so that the last entry of the index's tenant table is
         // often in use. The table must stay small all the same.
@@ -714,7 +714,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
         bench.evicting().keep();
-        assert!(bench.index.lock().tenants.len() <= 3);
+        assert!(bench.index().lock().tenants.len() <= 3);
         bench.sound();
     }
 }

@@ -77,7 +77,7 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
 /// the old tree or `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
     // Stop the keeper, which would move some of the records itself.
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
     let calls = std::rc::Rc::new(Cell::new(0));
@@ -103,7 +103,10 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
         assert!(found == before || found == *after, "call {nth} leaves {:?}", found.keys());
         outcomes.push(found == *after);
         while !is_settled(&store) {
-            store.relocate_records(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX).unwrap();
+            store
+                .mover()
+                .relocate_records(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX)
+                .unwrap();
         }
         assert_eq!(tree(&store), found, "call {nth}");
         assert_sound(&store);
@@ -160,7 +163,7 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         expected.remove(&path(b"from/k"));
         assert_eq!(tree(&bench), expected, "{steps}");
         bench.close_and_reopen();
-        assert!(bench.run_state.is_from_checkpoint() && !is_settled(&bench));
+        assert!(bench.run_state().is_from_checkpoint() && !is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}, after a stop");
         bench.reopen();
         assert_eq!(tree(&bench), expected, "{steps}, after a crash");
@@ -239,7 +242,7 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    bench.advance_relocations(usize::MAX, Turn::endless());
+    bench.mover().advance_relocations(usize::MAX, Turn::endless());
     assert!(is_settled(&bench));
     assert_eq!(tree(&bench), found);
     bench.sound();

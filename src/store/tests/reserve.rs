@@ -143,11 +143,11 @@ fn protected_keys_are_stepped_over_once() {
     bench.close_and_reopen();
     let t = bench.tenant_node(&tenant("t")).unwrap();
     let in_order = |bench: &Bench| {
-        let index = bench.index.lock();
+        let index = bench.index().lock();
         index.order.len() - index.order.set_aside_len()
     };
     assert_eq!(in_order(&bench), COLD);
-    assert_eq!(bench.index.lock().victim_of(None, None, &[]), crate::store::index::victims::Search::Again);
+    assert_eq!(bench.index().lock().victim_of(None, None, &[]), crate::store::index::victims::Search::Again);
     assert_eq!(in_order(&bench), COLD - limits::SET_ASIDE_AT_ONCE);
     for n in 0..8 {
         put(&bench, &[b'a' + n], &VALUE).unwrap();

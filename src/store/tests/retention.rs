@@ -29,13 +29,21 @@ fn minutes(store: &Store, name: &[u8]) -> Option<u32> {
 
 /// Puts values into a tenant and retains each, until that is refused. Returns how many are retained.
 fn retain_all_that_fit(store: &Arc<Store>, tenant: NodeId, value: &[u8]) -> usize {
-    let retain =
-        |n: usize| store.set_retention(put_in(store, tenant, n.to_string().as_bytes(), value).unwrap(), HOUR);
+    let retain = |n: usize| {
+        store
+            .attributes()
+            .set_retention(put_in(store, tenant, n.to_string().as_bytes(), value).unwrap(), HOUR)
+    };
     (0..).take_while(|n| retain(*n).inspect_err(|e| assert_eq!(e.kind(), Kind::TenantQuota)).is_ok()).count()
 }
 
 fn refusals(store: &Arc<Store>) -> u64 {
-    store.tenant_counts(&store.status()).iter().map(|counts| counts.traffic.refused_retentions).sum()
+    store
+        .reporter()
+        .tenant_counts(&store.status())
+        .iter()
+        .map(|counts| counts.traffic.refused_retentions)
+        .sum()
 }
 
 #[test]
@@ -44,11 +52,11 @@ fn a_deadline_only_grows_and_its_end_deletes_nothing() {
     let [a, pinned] = [b"a", b"p"].map(|name| put(&bench, name, &VALUE).unwrap());
     bench.set_pinned(pinned, true).unwrap();
     for (seconds, left) in [(HOUR, 60), (60, 60), (2 * HOUR, 120)] {
-        [a, pinned].into_iter().for_each(|id| bench.set_retention(id, seconds).unwrap());
+        [a, pinned].into_iter().for_each(|id| bench.attributes().set_retention(id, seconds).unwrap());
         assert_eq!((minutes(&bench, b"a"), minutes(&bench, b"p")), (Some(left), None));
     }
     assert!(!bench.is_pinned(a), "a copy of its pin would have no end");
-    bench.set_retention(pinned, 0).unwrap();
+    bench.attributes().set_retention(pinned, 0).unwrap();
     wait(&bench, HOUR);
     assert_eq!(bench.evict_to_percent(0), 0);
     wait(&bench, HOUR + 1);
@@ -61,16 +69,16 @@ fn a_deadline_only_grows_and_its_end_deletes_nothing() {
 #[test]
 fn a_time_to_live_waits_for_the_end_of_the_retention() {
     let bench = of_size(1024);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let id = put(&bench, b"a", &VALUE).unwrap();
-    bench.set_retention(id, HOUR).unwrap();
+    bench.attributes().set_retention(id, HOUR).unwrap();
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(10)).unwrap();
     let mtime = SetTime::At(Timespec { sec: 1000, nsec: 0 });
     bench.set_attr(id, &SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime }).unwrap();
     while bench.evicting().expire_due(Turn::endless()).is_zero() {}
     assert!(get(&bench, b"a").is_some());
     wait(&bench, HOUR + 1);
-    assert_eq!(bench.set_retention(id, HOUR).unwrap_err().kind(), Kind::NotFound);
+    assert_eq!(bench.attributes().set_retention(id, HOUR).unwrap_err().kind(), Kind::NotFound);
     bench.evicting().expire_due(Turn::endless());
     assert_eq!(names(&bench), [""; 0]);
 }
@@ -80,7 +88,7 @@ fn retentions_survive_every_kind_of_restart() {
     let mut bench = of_size(1024);
     bench.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     for (name, seconds) in [(b"a", HOUR), (b"b", 0), (b"c", 2 * HOUR), (b"u", HOUR)] {
-        bench.set_retention(put(&bench, name, &VALUE).unwrap(), seconds).unwrap();
+        bench.attributes().set_retention(put(&bench, name, &VALUE).unwrap(), seconds).unwrap();
     }
     bench.set_pinned(id_of(&bench, b"u"), false).unwrap();
     // A release that knows no retentions writes a checkpoint alone.
@@ -95,7 +103,7 @@ fn retentions_survive_every_kind_of_restart() {
             std::fs::remove_file(bench.root().join("retentions")).unwrap();
         }
         bench.reopen();
-        assert_eq!(bench.run_state.is_from_checkpoint(), has_file);
+        assert_eq!(bench.run_state().is_from_checkpoint(), has_file);
         assert_eq!(
             [b"a", b"b", b"c", b"u"].map(|name| minutes(&bench, name)),
             [Some(60), None, Some(120), None]
@@ -113,7 +121,7 @@ fn retentions_survive_every_kind_of_restart() {
 fn an_overwrite_keeps_the_retention_if_there_is_room_and_succeeds_if_not() {
     let mut bench = of_size(1024);
     bench.set_tenant_quota(&Tenant::default_tenant(), Some(512 * KIB)).unwrap();
-    bench.set_retention(put(&bench, b"a", &VALUE).unwrap(), HOUR).unwrap();
+    bench.attributes().set_retention(put(&bench, b"a", &VALUE).unwrap(), HOUR).unwrap();
     for (value, left, refused) in [(&VALUE.repeat(2), Some(60), 0), (&VALUE.repeat(5), None, 1)] {
         let mut staged = stage(&bench, default_dir(&bench), b"a", value).unwrap();
         staged.overwrites = Some(0);
@@ -155,7 +163,7 @@ fn empty_keys_cannot_be_retained_up_to_the_limit_on_keys() {
 fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
     for of_tenant in [false, true] {
         let bench = of_size(1024);
-        bench.stop_keeper();
+        bench.lifecycle().stop_keeper();
         bench.set_tenant_quota(&Tenant::default_tenant(), of_tenant.then_some(768 * KIB)).unwrap();
         let retained = retain_all_that_fit(&bench, default_dir(&bench), &VALUE);
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
@@ -178,7 +186,7 @@ fn put_pinned(store: &Arc<Store>, tenant: NodeId, name: &[u8], value: &[u8], own
 fn puts_pass_a_limit_by_no_more_than_is_retained() {
     let bench = with_limits(1024, Some(10), PolicyName::Lru);
     for name in [b"a", b"b"] {
-        bench.set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
+        bench.attributes().set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
     }
     let fits =
         |n: &u32| put_pinned(&bench, default_dir(&bench), n.to_string().as_bytes(), b"", owner()).is_ok();
@@ -195,7 +203,7 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     let [own, other] = [b"t", b"u"].map(|name| bench.make_tenant(name, 0o755, 1502, 1502).unwrap());
     let [plain, retained] = [b"a", b"b"].map(|name| put_pinned(&bench, own, name, &VALUE, user).unwrap());
     [plain, retained].into_iter().for_each(|id| bench.set_pinned(id, false).unwrap());
-    bench.set_retention(retained, HOUR).unwrap();
+    bench.attributes().set_retention(retained, HOUR).unwrap();
     put_pinned(&bench, own, b"k", &VALUE, user).unwrap();
     for tenant in [other, own] {
         assert!(retain_all_that_fit(&bench, tenant, &VALUE) > 0);
@@ -215,10 +223,10 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
 fn retentions_take_no_room_from_an_edit() {
     let bench = of_size(1024);
     let [plain, retained, pinned] = [b"a", b"r", b"p"].map(|name| put(&bench, name, &VALUE).unwrap());
-    bench.set_retention(retained, HOUR).unwrap();
+    bench.attributes().set_retention(retained, HOUR).unwrap();
     bench.set_pinned(pinned, true).unwrap();
     assert!(retain_all_that_fit(&bench, bench.make_own_tenant(b"t", 0o755).unwrap(), &VALUE) > 0);
-    let beside_pin = 1024 * KIB - bench.index.lock().counted_bytes(pinned);
+    let beside_pin = 1024 * KIB - bench.index().lock().counted_bytes(pinned);
     assert_eq!(
         [plain, retained, pinned].map(|id| bench.capacity().most_in_place(id)),
         [beside_pin, beside_pin, 1024 * KIB]
@@ -228,9 +236,9 @@ fn retentions_take_no_room_from_an_edit() {
 #[test]
 fn retained_keys_cost_no_reserved_value_under_the_limit_on_keys() {
     let bench = with_limits(1024, Some(10), PolicyName::Lru);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     for name in [b"a", b"b", b"c"] {
-        bench.set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
+        bench.attributes().set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
     }
     let reserving = bench.make_own_tenant(b"r", 0o755).unwrap();
     bench.set_tenant_reserve(&tenant("r"), Some(512 * KIB)).unwrap();
@@ -256,12 +264,12 @@ fn a_retained_key_leaves_the_keys_that_are_set_aside() {
     let bench = of_size(1024);
     let id = put(&bench, b"a", &VALUE).unwrap();
     {
-        let mut index = bench.index.lock();
+        let mut index = bench.index().lock();
         let number = index.at(id.slot()).tenant;
         index.order.set_aside(id.slot(), number);
         assert_eq!(index.order.set_aside_len(), 1);
     }
-    bench.set_retention(id, HOUR).unwrap();
-    assert_eq!(bench.index.lock().order.set_aside_len(), 0);
+    bench.attributes().set_retention(id, HOUR).unwrap();
+    assert_eq!(bench.index().lock().order.set_aside_len(), 0);
     bench.sound();
 }

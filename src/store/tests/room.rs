@@ -304,7 +304,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
 #[test]
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     for n in 0..100_u8 {
         put_in(&bench, node, &[n], &VALUE).unwrap();
@@ -341,7 +341,7 @@ fn a_quota_of_nothing_is_refused() {
 #[test]
 fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let bench = of_size(256);
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     for name in [b"a", b"b"] {
         put(&bench, name, &VALUE).unwrap();
     }
@@ -349,12 +349,12 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     let (second, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(&vec![1; 128 * 1024]).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert_eq!((names(&bench).len(), bench.usage(None).0), (2, used), "it fits, and grows");
     assert_eq!(bench.status().staged_bytes, 128 * KIB - used / 2);
     bench.keeps_edit(a).unwrap();
     (&*second).write_all(&vec![1; 320 * 1024]).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(names(&bench), ["b"]);
     while crate::os::stat(&*file).unwrap().size_bytes > 0 {
@@ -364,7 +364,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace, "the other is not told yet");
     bench.end_edit(a, &second).unwrap();
     bench.keeps_edit(a).unwrap();
-    assert!(bench.writes.may_rest(), "nobody edits it");
+    assert!(bench.writes().may_rest(), "nobody edits it");
     assert_eq!(bench.counters.evictions_by_reason().find(|(of, _)| *of == "overgrown").unwrap().1, 1);
     bench.sound();
 }
@@ -404,7 +404,7 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
     }
     // Set the quota directly: the API refuses it now, but an older store may have it.
     let number = bench.home(&tenant("t")).unwrap().number;
-    bench.index.lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
+    bench.index().lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
     bench.set_tenant_quota(&tenant("u"), Some(64 * KIB)).unwrap();
     while bench.usage(Some(&tenant("u"))).1 > 1 {
         std::thread::yield_now();
@@ -420,14 +420,14 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
 fn a_value_on_its_way_into_place_is_not_emptied() {
     let bench = of_size(256);
     // Stop the background threads, which would check the quota too.
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let _scenario = fail::FailScenario::setup();
     let (store, looks) = (Arc::downgrade(&bench), Arc::new(std::sync::atomic::AtomicUsize::new(0)));
     let counted = Arc::clone(&looks);
     let look = move || {
         let store = store.upgrade().unwrap();
         store.set_quota_bytes(KIB).unwrap();
-        store.sample_writes();
+        store.watch().sample_writes();
         store.set_quota_bytes(256 * KIB).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
     };
@@ -464,18 +464,18 @@ fn values_are_emptied_beside_each_other() {
     };
     fail::cfg_callback("staged.empty", stall).unwrap();
     let mut first = stage(&bench, default_dir(&bench), b"a", &[1; 128 * 1024]).unwrap();
-    bench.sample_writes();
+    bench.watch().sample_writes();
     stalled.recv().unwrap();
     let second = stage(&bench, default_dir(&bench), b"b", &[2; 128 * 1024]).unwrap();
     let size = |staged: &Staged| crate::os::stat(&**staged.file()).unwrap().size_bytes;
     while size(&second) > 0 {
-        bench.sample_writes();
+        bench.watch().sample_writes();
     }
     assert_eq!((size(&first), first.is_doomed()), (128 * KIB, true), "its disk is slow");
     assert_eq!(bench.publish(&mut first, false).unwrap_err().kind(), Kind::NoSpace);
     go_on.send(()).unwrap();
     while size(&first) > 0 {
-        bench.sample_writes();
+        bench.watch().sample_writes();
     }
 }
 
@@ -486,7 +486,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.writes.may_rest(), "nothing is being written");
+    assert!(bench.writes().may_rest(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let (store, begun) = (Arc::clone(&*bench), Arc::clone(&staged));
     let dir = default_dir(&bench);
@@ -494,10 +494,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.writes.may_rest());
+    assert!(!bench.writes().may_rest());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.writes.may_rest(), "it was given up");
+    assert!(bench.writes().may_rest(), "it was given up");
 }
 
 /// Background eviction spares the most recently published value, even if the policy ranks it as the next victim because

@@ -33,7 +33,7 @@ fn quiet(values: u64) -> Bench {
         low_percent: 100,
     };
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     while Arc::weak_count(&bench) > 0 {
         std::thread::yield_now();
     }
@@ -166,7 +166,7 @@ fn a_lease_that_no_removal_waits_for_is_found() {
         let tenant_epoch = store.home_of(default_dir(store)).unwrap();
         let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
         let number = tenant_epoch.number as usize;
-        store.index.lock().tenants[number].home = Arc::new(tenant_epoch);
+        store.index().lock().tenants[number].home = Arc::new(tenant_epoch);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -298,7 +298,7 @@ fn an_eviction_that_does_not_look_again_is_found() {
         point();
         let _key = store.records().key_locks().lock(&tenant_epoch, &place);
         store.records().delete_record(&tenant_epoch, &place).and_then(|applied| applied.outcome).unwrap();
-        drop(store.index.lock().unlink_for_later(id, os::Timespec::now()));
+        drop(store.index().lock().unlink_for_later(id, os::Timespec::now()));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -377,7 +377,7 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
 fn in_every_order_the_watch_leaves_what_is_published() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || put_beside_watch(&store, |store, _| store.sample_writes()));
+    explore(1000, move || put_beside_watch(&store, |store, _| store.watch().sample_writes()));
 }
 
 /// A status request and a fallocate run rounds of the write watch too.
@@ -388,13 +388,13 @@ fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
     explore(200, move || {
         let dir = default_dir(&store);
         let first = stage(&store, dir, b"first", b"").unwrap();
-        let watch = beside(&store, Store::sample_writes);
+        let watch = beside(&store, |store| store.watch().sample_writes());
         point();
         first.file().write_all_at(&[7; 40 << 10], 0).unwrap();
-        store.sample_writes();
+        store.watch().sample_writes();
         watch.join().unwrap();
         let later = stage(&store, dir, b"later", &[8; 32 << 10]).unwrap();
-        store.sample_writes();
+        store.watch().sample_writes();
         assert_eq!([first.is_doomed(), later.is_doomed()], [false, true]);
     });
 }
@@ -532,7 +532,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
             store.unlink(dir, b"k").unwrap();
             store.remove_dir(top, name).unwrap();
         }
-        store.advance_relocations(usize::MAX, Turn::endless());
+        store.mover().advance_relocations(usize::MAX, Turn::endless());
         assert_whole(&store);
     });
 }
@@ -545,15 +545,15 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let (store, shared) = (Arc::clone(&bench), Arc::new(AtomicU64::new(0)));
     let told = Arc::clone(&shared);
     explore(100, move || {
-        let first = store.horizon.syncs_begun();
+        let first = store.horizon().syncs_begun();
         let sync = |store: &Arc<Store>| {
-            let asked = store.horizon.syncs_begun();
+            let asked = store.horizon().syncs_begun();
             store.sync_names().unwrap();
-            assert!(store.horizon.last_sync() > asked, "it was begun before");
+            assert!(store.horizon().last_sync() > asked, "it was begun before");
         };
         let others: Vec<_> = (0..3).map(|_| beside(&store, sync)).collect();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let made = store.horizon.syncs_begun() - first;
+        let made = store.horizon().syncs_begun() - first;
         told.fetch_add(3 - made, Ordering::SeqCst);
     });
     assert!(shared.load(Ordering::SeqCst) > 0, "nobody ever shared one");

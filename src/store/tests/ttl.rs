@@ -15,7 +15,7 @@ use crate::store::lifetimes::ttl;
 /// Creates a store whose keeper is stopped.
 fn still() -> Bench {
     let bench = Bench::new(StoreSettings::default());
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     bench
 }
 
@@ -115,7 +115,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     age(&bench, second, 1_000_000);
     assert!(lives(&bench, second));
     assert_eq!(keep(&bench), Duration::MAX, "nothing is kept of keys that live for ever");
-    assert_eq!((names(&bench).len(), bench.index.lock().deadlines.next()), (many / 2, None));
+    assert_eq!((names(&bench).len(), bench.index().lock().deadlines.next()), (many / 2, None));
     bench.sound();
 }
 
@@ -220,7 +220,7 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     bench.publish(&mut staged, false).unwrap();
     assert!(bench.time_left(staged.node()).unwrap() > Duration::from_secs(40));
     bench.unlink(default_dir(&bench), b"set").unwrap();
-    assert_eq!(bench.index.lock().deadlines.next(), None);
+    assert_eq!(bench.index().lock().deadlines.next(), None);
     bench.sound();
 }
 
@@ -273,7 +273,7 @@ fn a_restart_finds_what_lives_for_a_time() {
             os::set_times(&file, SetTime::Keep, SetTime::At(before)).unwrap();
         }
         bench.reopen();
-        bench.stop_keeper();
+        bench.lifecycle().stop_keeper();
         assert_eq!(bench.counters.scanned.load(Ordering::Relaxed) == 0, clean);
         assert_eq!(bench.tenant_limits(&Tenant::default_tenant()).unwrap().ttl_seconds, Some(100));
         assert_eq!(get(&bench, b"a"), None, "clean {clean}");
@@ -296,7 +296,7 @@ fn a_restart_finds_what_lives_for_a_time() {
 fn attached_values_live_for_ever_until_they_are_the_stores() {
     let dir = written();
     let bench = Bench::new(attaching(dir.path(), &[]));
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     let id = id_of(&bench, "a", b"one");
     bench.set_tenant_ttl(&tenant("a"), Some(10)).unwrap();
     for (path, _) in super::attach::files(dir.path()) {

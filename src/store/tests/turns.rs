@@ -17,7 +17,7 @@ fn shortest() -> Turn {
 fn without_keeper() -> Bench {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 75, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    bench.stop_keeper();
+    bench.lifecycle().stop_keeper();
     drop(bench.keeper().keeper_rounds.lock());
     bench
 }

@@ -69,7 +69,7 @@ impl Policy for Counting {
 fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
     let (bench, asked) = (with_limits(kib, None, name), Arc::new(AtomicUsize::new(0)));
     let policy = evict::new(name, EvictOptions::default());
-    bench.index.lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
+    bench.index().lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
     (bench, asked)
 }
 

@@ -54,7 +54,7 @@ fn fail_sync(bench: &Bench) {
 
 fn assert_only_synced_values_are_left(bench: &Bench) {
     assert_eq!(sorted(bench), ["old", "renamed", "synced"]);
-    assert_eq!(bench.disk_status().lost_values, 3);
+    assert_eq!(bench.disk_check().disk_status().lost_values, 3);
     assert_eq!(names_in(&bench.root().join("data/.quarantine")).len(), 1, "the pinned value");
     assert!(bench.status().last_error.unwrap().contains("failed to write: 3 recently written"));
     assert_eq!((bench.status().state, get(bench, b"old").unwrap()), ("ready", b"value".into()));
@@ -69,12 +69,12 @@ fn a_failed_disk_serves_nothing_and_drops_unsynced_values_when_it_works_again() 
     assert_eq!(put(bench, b"refused", b"value").unwrap_err().errno(), libc::EIO);
     bench.sync_names().expect_err("a second sync must not vouch for the values");
     for call in ["fdatasync", "syncfs"] {
-        failing(call, || bench.check_disk(false));
+        failing(call, || bench.disk_check().check_disk(false));
         assert_eq!(bench.status().state, "disk_failed");
     }
-    bench.check_disk(false);
+    bench.disk_check().check_disk(false);
     assert_only_synced_values_are_left(bench);
-    assert_eq!(bench.disk_status().failures, 1);
+    assert_eq!(bench.disk_check().disk_status().failures, 1);
     put(bench, b"later", b"value").unwrap();
     bench.reopen();
     assert_eq!(sorted(bench), ["later", "old", "renamed", "synced"]);
@@ -88,10 +88,10 @@ fn a_failed_disk_defers_no_publication_so_that_the_close_reports_the_error() {
         [b"a.tmp", b"b.tmp"].map(|name| stage(bench, default_dir(bench), name, b"value").unwrap());
     bench.quotas().sample_disk(0).unwrap();
     let attr = crate::os::stat(&**before.file()).unwrap();
-    assert!(bench.hold_room(&mut before, &attr).unwrap());
+    assert!(bench.writer().hold_room(&mut before, &attr).unwrap());
     failing("syncfs", || bench.sync_names()).unwrap_err();
     bench.quotas().sample_disk(0).unwrap();
-    assert!(!bench.hold_room(&mut after, &attr).unwrap());
+    assert!(!bench.writer().hold_room(&mut after, &attr).unwrap());
     assert_eq!(bench.publish(&mut after, false).unwrap_err().errno(), libc::EIO);
 }
 
@@ -114,12 +114,12 @@ fn a_value_that_could_not_be_deleted_yet_is_a_miss_and_new_values_are_served() {
     let bench = &Quiet::new(StoreSettings::default());
     let bench = &bench.0;
     fail_sync(bench);
-    failing("unlink", || bench.check_disk(false));
+    failing("unlink", || bench.disk_check().check_disk(false));
     assert!(bench.status().state == "ready" && sorted(bench).contains(&"new".to_owned()));
     put(bench, b"later", b"value").unwrap();
     assert_eq!((get(bench, b"new"), get(bench, b"later")), (None, Some(b"value".into())));
     bench.sync_names().unwrap_err();
-    bench.check_disk(false);
+    bench.disk_check().check_disk(false);
     assert_eq!(sorted(bench), ["later", "old", "renamed", "synced"]);
     bench.sync_names().unwrap();
 }
@@ -134,9 +134,12 @@ fn a_failed_fsync_costs_its_own_value_only_and_a_second_does_not_save_it() {
     let file = std::fs::File::open(bench.record(b"k")).unwrap();
     failing("fsync", || bench.sync_value(id, &file, false)).unwrap_err();
     bench.sync_value(id, &file, false).unwrap_err();
-    bench.check_disk(true);
+    bench.disk_check().check_disk(true);
     assert_eq!((bench.status().state, sorted(bench)), ("ready", vec!["unsynced".to_owned()]));
-    assert_eq!((bench.disk_status().failures, bench.disk_status().lost_values), (0, 1));
+    assert_eq!(
+        (bench.disk_check().disk_status().failures, bench.disk_check().disk_status().lost_values),
+        (0, 1)
+    );
 }
 
 #[test]
@@ -144,8 +147,8 @@ fn a_failed_probe_loses_no_value() {
     let bench = &Quiet::new(StoreSettings::default());
     let bench = &bench.0;
     put(bench, b"k", b"value").unwrap();
-    failing("create", || bench.check_disk(false));
+    failing("create", || bench.disk_check().check_disk(false));
     assert_eq!((bench.status().state, get(bench, b"k")), ("disk_failed", None));
-    bench.check_disk(false);
+    bench.disk_check().check_disk(false);
     assert_eq!((bench.status().state, get(bench, b"k")), ("ready", Some(b"value".into())));
 }

@@ -17,13 +17,7 @@ impl ValueWriter {
     ///
     /// One call can take any amount of space, faster than the write watch could react. So the calls run one
     /// at a time, and each first checks the quotas against all open files.
-    pub(crate) fn allocate(
-        self: &Arc<Self>,
-        id: NodeId,
-        file: &File,
-        is_edited: bool,
-        range: Allocation,
-    ) -> Result<()> {
+    pub(crate) fn allocate(&self, id: NodeId, file: &File, is_edited: bool, range: Allocation) -> Result<()> {
         let Allocation { mode, offset, length } = range;
         let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
         let allocate =

@@ -400,7 +400,7 @@ impl ValueWriter {
 
     /// fallocate on a staged value. A refusal leaves the value as it was.
     pub(crate) fn allocate_staged(
-        self: &Arc<Self>,
+        &self,
         id: NodeId,
         file: &File,
         state: &StagedState,

@@ -49,7 +49,7 @@ impl InPlace {
         match file {
             Some(file)
                 if self.files.tenants.as_ref() != Some(&file.text)
-                    || self.store.differs_from(&file).unwrap_or(false) =>
+                    || self.store.tenants().differs_from(&file).unwrap_or(false) =>
             {
                 self.apply(file).map(|()| Answer::Applied)
             }
@@ -61,7 +61,7 @@ impl InPlace {
     fn apply(&mut self, file: TenantsFile) -> Result<()> {
         let mut note = ProgressNote::new(self.store.path());
         let _listening = long_step::listen(move |phase, count| note.set(phase, count));
-        self.store.check_declared_reserves(&file)?;
+        self.store.tenants().check_declared_reserves(&file)?;
         self.declarer.declare(&file)?;
         log::info!("applied the tenants file {}", file.path.display());
         super::keep_for_store(&self.store, &file);

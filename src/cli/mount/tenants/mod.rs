@@ -45,7 +45,7 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
 
 /// If the file was applied to a stand-in, keeps it there for the store.
 fn keep_for_store(applied_to: &Store, file: &TenantsFile) {
-    let dir = applied_to.is_stand_in().then(|| StandInDir::of(std::process::id())).flatten();
+    let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of(std::process::id())).flatten();
     if let Some(Err(e)) = dir.map(|dir| dir.keep_tenants(&file.text)) {
         log::error!("{e} (reload once the store serves)");
     }
@@ -95,22 +95,23 @@ impl PendingTenants {
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
-        let needs_file = if store.is_stand_in() { lacks_settings && !self.is_owed } else { self.is_owed };
+        let needs_file =
+            if store.disk().is_stand_in() { lacks_settings && !self.is_owed } else { self.is_owed };
         if self.applies == Some(false) && !needs_file {
-            file.iter().flatten().for_each(|file| store.note_declared(file));
+            file.iter().flatten().for_each(|file| store.tenants().note_declared(file));
             return Ok(());
         }
         let declare = |file: TenantsFile| {
             // A refusal harms nobody while the mount can go on. A new mount must serve the tenants that do fit.
             if self.continues_mount {
-                store.check_declared_reserves(&file)?;
+                store.tenants().check_declared_reserves(&file)?;
             }
-            match stand_in.filter(|_| !store.is_stand_in()) {
+            match stand_in.filter(|_| !store.disk().is_stand_in()) {
                 Some(stand_in) => {
-                    store.declare_tenants(&as_followed_by(&file, &stand_in)?, &|_, _| {})?;
-                    store.note_declared(&file);
+                    store.tenants().declare_tenants(&as_followed_by(&file, &stand_in)?, &|_, _| {})?;
+                    store.tenants().note_declared(&file);
                 }
-                None => store.declare_tenants(&file, &|_, _| {})?,
+                None => store.tenants().declare_tenants(&file, &|_, _| {})?,
             }
             keep_for_store(store, &file);
             Ok(())
@@ -119,7 +120,7 @@ impl PendingTenants {
             Err(e) if self.applies != Some(true) => {
                 let message = format!("the tenants stay as they were: {e}");
                 log::error!("{message}");
-                store.note_error(message);
+                store.errors().note_error(message);
                 Ok(())
             }
             applied => applied,

@@ -53,10 +53,10 @@ impl World<'_> {
                 staged.pinned = *pinned;
                 if data.is_temporary() {
                     if data.tag % 5 == 0 {
-                        store.prepare_to_link(&mut staged, parent(path)?, path.name())?;
+                        store.writer().prepare_to_link(&mut staged, parent(path)?, path.name())?;
                     }
                     let attr = crate::os::stat(&**staged.file())?;
-                    store.hold_room(&mut staged, &attr)?;
+                    store.writer().hold_room(&mut staged, &attr)?;
                     // A third of the values seem to have grown since their close.
                     staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 3 == 0).into()));
                     staged.note_renamed(None);
@@ -78,17 +78,19 @@ impl World<'_> {
                 let listed =
                     OpeningStore::new(store.path(), None, false).supersede(&identity.tenant, &identity.key);
                 let id = node(&store, path)?;
-                let is_unevictable = store.is_unevictable(id);
+                let is_unevictable = store.stand_in_state().is_unevictable(id);
                 let dropped = match listed {
                     // The change back leaves such a value, so the unlink that has waited for the store must find it.
-                    Ok(()) if is_unevictable => store.change_back(None, &Default::default()).and_then(|()| {
-                        assert!(
-                            node(&store, path).is_ok(),
-                            "the change back has taken a value that cannot be evicted"
-                        );
-                        store.unlink(parent(path)?, path.name())
-                    }),
-                    Ok(()) => store.change_back(None, &Default::default()),
+                    Ok(()) if is_unevictable => {
+                        store.stand_in_state().change_back(None, &Default::default()).and_then(|()| {
+                            assert!(
+                                node(&store, path).is_ok(),
+                                "the change back has taken a value that cannot be evicted"
+                            );
+                            store.unlink(parent(path)?, path.name())
+                        })
+                    }
+                    Ok(()) => store.stand_in_state().change_back(None, &Default::default()),
                     // The disk has no room for the list, so the call would fail before it reached the store.
                     Err(_) => store.unlink(parent(path)?, path.name()),
                 };
@@ -105,7 +107,7 @@ impl World<'_> {
             Op::Pin(path, pinned) => store.set_pinned(node(&store, path)?, *pinned),
             Op::Retain(path, periods) => {
                 let seconds = (periods * PERIOD_SECONDS).saturating_sub(PERIOD_SECONDS / 2);
-                store.set_retention(node(&store, path)?, seconds.into())
+                store.attributes().set_retention(node(&store, path)?, seconds.into())
             }
             Op::Wait => {
                 SKIPPED_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
@@ -138,7 +140,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::OpenUnnamed { writer, dir, data } => {
-                let staged = self.fill(store.stage_unnamed(node(&store, dir)?, owner())?, *data)?;
+                let staged = self.fill(store.writer().stage_unnamed(node(&store, dir)?, owner())?, *data)?;
                 self.open_files.note_opened(&staged, *data);
                 self.writers[*writer] = Some(Writer {
                     staged,
@@ -149,9 +151,9 @@ impl World<'_> {
                 });
                 Ok(())
             }
-            Op::Name { writer, path } => self.writers[*writer]
-                .as_mut()
-                .map_or(Ok(()), |writer| store.name(&mut writer.staged, parent(path)?, path.name(), None)),
+            Op::Name { writer, path } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
+                store.writer().name(&mut writer.staged, parent(path)?, path.name(), None)
+            }),
             Op::Sync { writer } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
                 // Simulate the data loss of a failed sync: Linux marks the pages clean and may drop them, so the
                 // written data reads as zeros.
@@ -190,10 +192,10 @@ impl World<'_> {
                 let declared = Declaration { tenant: tenant("b"), settings, line: 1, limits_line: 1 };
                 let file =
                     TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] };
-                store.declare_tenants(&file, &|_, _| {})?;
+                store.tenants().declare_tenants(&file, &|_, _| {})?;
                 // A misfit is reported exactly when the limits are not in force, and counts as a refusal.
-                let misfit = store.errors.misfit(&tenant("b"));
-                let wanted = store.declared_limits(&tenant("b"), *new);
+                let misfit = store.errors().misfit(&tenant("b"));
+                let wanted = store.tenants().declared_limits(&tenant("b"), *new);
                 assert_eq!(misfit.is_none(), wanted == store.tenant_limits(&tenant("b")).ok(), "{misfit:?}");
                 self.waiting_limits = misfit.is_some().then_some(*new);
                 misfit.map_or(Ok(()), |why| Err(Error::new(Kind::Invalid, why)))
@@ -201,7 +203,7 @@ impl World<'_> {
             Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
             Op::RetryLimits => self.retry_limits(),
             Op::KeepDirectories(name, keeps) => {
-                store.set_keeps_directories(node(&store, &Path::top(name))?, *keeps)
+                store.attributes().set_keeps_directories(node(&store, &Path::top(name))?, *keeps)
             }
             Op::Remove { tenant: name, mode, at_once } => {
                 self.generation += 1;
@@ -225,10 +227,10 @@ impl World<'_> {
                 Ok(())
             }
             Op::Background => {
-                store.sample_writes();
-                store.disk.drop_ready_files(true);
+                store.watch().sample_writes();
+                store.disk().drop_ready_files(true);
                 store.evicting().expire_due(Turn::endless());
-                store.advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::endless());
+                store.mover().advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::endless());
                 store.evicting().reclaim_directories(Turn::endless());
                 store.evicting().keep();
                 store.survivors().look_at_open_files();
@@ -237,8 +239,8 @@ impl World<'_> {
             Op::Restart { is_clean: true, runs_fsck } => {
                 // If nothing comes between the stop and the start, it is a hand-over.
                 if !runs_fsck {
-                    store.prepare_hand_over();
-                    store.note_hand_over();
+                    store.recovery().prepare_hand_over();
+                    store.recovery().note_hand_over();
                 }
                 if self.disk.has_handles {
                     self.keep_files_open(true);
@@ -269,7 +271,7 @@ impl World<'_> {
     /// Fails as a direct change of the limits would, and with a kind that no step allows if they do fit.
     fn retry_limits(&mut self) -> Result<()> {
         let Some(wanted) = self.waiting_limits else { return Ok(()) };
-        self.store().retry_misfits();
+        self.store().tenants().retry_misfits();
         if self.store().tenant_limits(&tenant("b"))? == wanted {
             self.waiting_limits = None;
             return Ok(());
@@ -281,10 +283,10 @@ impl World<'_> {
     fn stage(&self, path: &Path, data: Data) -> Result<Staged> {
         let store = self.store();
         let staged = match node(store, &path.parent())? {
-            dir if data.is_temporary() => store.stage_temporary(dir, path.name(), owner())?,
+            dir if data.is_temporary() => store.writer().stage_temporary(dir, path.name(), owner())?,
             dir => store.stage(dir, path.name(), RecordKind::File, owner())?,
         };
-        store.prepare_next_temporary();
+        store.writer().prepare_next_temporary();
         self.fill(staged, data)
     }
 

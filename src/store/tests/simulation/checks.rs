@@ -143,7 +143,7 @@ impl World<'_> {
     pub(super) fn read_accounts(&self) -> BTreeMap<&'static str, Account> {
         let account = |name: &'static str| {
             let number = self.store().home(&tenant(name)).ok()?.number;
-            let index = self.store().index.lock();
+            let index = self.store().index().lock();
             let attached = index
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_attached(index.id_of(s)));
@@ -187,7 +187,7 @@ impl World<'_> {
         let written: u64 =
             self.writers.iter().flatten().map(|writer| writer.data.length as u64 + 2 * BLOCK_BYTES).sum();
         let moving: usize =
-            self.store().index.lock().tenants.iter().filter_map(|t| t.home.relocation.left()).sum();
+            self.store().index().lock().tenants.iter().filter_map(|t| t.home.relocation.left()).sum();
         let needs = adds + written + (3 + moving as u64) * BLOCK_BYTES;
         let low = |size: u64| size * u64::from(LOW_WATERMARK_PERCENT) / 100;
         let is_near_quota = |(name, account): (&&str, &Account)| {
@@ -203,7 +203,7 @@ impl World<'_> {
         self.is_full
             || matches!(op, Op::Evict { .. })
             || self.is_squeezed
-            || self.store().index.lock().unlinked_bytes > STORE_QUOTA_BYTES
+            || self.store().index().lock().unlinked_bytes > STORE_QUOTA_BYTES
             || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
             || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
             || self.accounts.iter().any(is_near_quota)
@@ -524,14 +524,14 @@ impl World<'_> {
                 (names_in(&store.path().join("data/.staging")), self.writers.iter().flatten().count());
             let values = staged.iter().filter(|name| !name.starts_with("ready.")).count();
             require!(values <= writers, "staging is not emptied: {staged:?}");
-            require!(store.index.lock().reserved_bytes == 0, "room stays reserved");
+            require!(store.index().lock().reserved_bytes == 0, "room stays reserved");
         }
         if matches!(outcome.op, Op::Background)
             && self.writers.iter().all(Option::is_none)
             && self.open_files.holds_nothing()
             && !is_excused("removed tenants leave memory", &[(outcome.had_loans, "records that may be lent")])
         {
-            let entries = store.index.lock().tenants_in_use();
+            let entries = store.index().lock().tenants_in_use();
             // A file that is open from before a crash refers to its tenant, as any open file does.
             let allowed = accounts.len()..=accounts.len() + store.survivors().all().len();
             require!(allowed.contains(&entries), "removed tenants stay in memory: {entries} entries");
@@ -542,7 +542,7 @@ impl World<'_> {
     /// The retained keys of a tenant or of the store. A put may pass a limit by that much.
     pub(super) fn retained(&self, name: Option<&str>) -> Usage {
         let number = name.map(|name| self.store().home(&tenant(name)).map_or(u32::MAX, |home| home.number));
-        self.store().index.lock().retentions.usage(number)
+        self.store().index().lock().retentions.usage(number)
     }
 
     fn check_quotas(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
@@ -623,7 +623,7 @@ impl World<'_> {
         };
         let Some(value) = self.model.value(path) else { return Ok(()) };
         let read_bytes = || {
-            let index = self.store().index.lock();
+            let index = self.store().index().lock();
             index.tenants.iter().map(|t| index.traffic.of(t.home.number).read_bytes).sum::<u64>()
         };
         let read_before = read_bytes();

@@ -46,7 +46,7 @@ impl Drop for LaterPuts {
 
 /// The room under both the store's quota and the tenant's. `None` if one of them is exceeded.
 fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
-    let index = store.index.lock();
+    let index = store.index().lock();
     let in_store = store.quotas().quota_bytes().checked_sub(index.promised().bytes)?;
     let quota = index.tenants[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
     let in_tenant = quota.checked_sub(index.promised_to(tenant_epoch.number))?;
@@ -55,7 +55,7 @@ fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
 
 /// Returns whether a put of one block is admitted to room that is still too small for the waiting put.
 fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
-    let wanted = store.index.lock().waiting.wanted(Some(tenant_epoch.number)).bytes;
+    let wanted = store.index().lock().waiting.wanted(Some(tenant_epoch.number)).bytes;
     let is_due = free_bytes(store, tenant_epoch).is_some_and(|free| (BLOCK_BYTES..wanted).contains(&free));
     if !is_due || is_excused("a waiting put keeps its room", &[]) {
         return false;

@@ -71,7 +71,7 @@ impl World<'_> {
     /// [`Op::Squeeze`], almost none.
     pub(super) fn adjust_room(&self) {
         let store = self.store();
-        let (stored, space) = (store.index.lock().charged(), store.disk.data().space().unwrap());
+        let (stored, space) = (store.index().lock().charged(), store.disk().data().space().unwrap());
         let free_for = |floor: u64| {
             if self.is_squeezed {
                 SQUEEZED_BYTES
@@ -85,8 +85,8 @@ impl World<'_> {
                 // The floor depends on the space above `--min-free`, and the right `--min-free` depends on the floor,
                 // so iterate.
                 for _ in 0..4 {
-                    let floor = free_floor(&store.disk.usable_space().unwrap());
-                    store.set_min_free_bytes(space.available_bytes - free_for(floor));
+                    let floor = free_floor(&store.disk().usable_space().unwrap());
+                    store.quotas().set_min_free_bytes(space.available_bytes - free_for(floor));
                 }
             }
             Binding::Disk => self.disk.leave_bytes(free_for(free_floor(&space))),
@@ -101,7 +101,7 @@ impl World<'_> {
 
     /// The size of the binding limit, and what the store uses of it.
     pub(super) fn binding_use(&self) -> (u64, u64) {
-        let stored = self.store().index.lock().charged();
+        let stored = self.store().index().lock().charged();
         if self.binding.counts_keys() { (MOST_KEYS, stored.keys) } else { (STORE_QUOTA_BYTES, stored.bytes) }
     }
 
@@ -164,7 +164,7 @@ impl World<'_> {
     /// Checks that a put succeeds if its value fits, and does not take the store further past the limit.
     fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
         let (retained, own_retained) = (self.retained(None), self.retained(Some(path.tenant)));
-        let index = self.store().index.lock();
+        let index = self.store().index().lock();
         let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
             return Ok(());
         };
@@ -250,7 +250,7 @@ impl World<'_> {
                 self.store().home(&crate::store::tests::tenant(name)).map_err(|e| e.to_string())?.number;
             let empty = self
                 .store()
-                .index
+                .index()
                 .lock()
                 .directories
                 .get(&number)
@@ -260,7 +260,7 @@ impl World<'_> {
             let floor = if self.binding == Binding::Quota {
                 0
             } else {
-                free_floor(&self.store().disk.usable_space().unwrap())
+                free_floor(&self.store().disk().usable_space().unwrap())
             };
             let are_idle = self.is_under_pressure && limits.evict == TenantEviction::Auto;
             require!(
@@ -278,7 +278,7 @@ impl World<'_> {
             return Vec::new();
         }
         let keys = self.model.tree.keys().filter_map(|path| Some((path, node(self.store(), path).ok()?)));
-        let (keys, mut index) = (keys.collect::<Vec<_>>(), self.store().index.lock());
+        let (keys, mut index) = (keys.collect::<Vec<_>>(), self.store().index().lock());
         let Search::Found(next) = index.victim_of(None, None, &[]) else { return Vec::new() };
         let may_go = keys.into_iter().filter(|(_, id)| *id == next || index.order.is_young(id.slot()));
         may_go.map(|(path, _)| path.clone()).collect()
@@ -286,7 +286,7 @@ impl World<'_> {
 
     /// Whether a key counts for its tenant's quota. An empty one does if its attributes need a block, as with a retention.
     fn takes_a_block(&self, path: &Path) -> bool {
-        node(self.store(), path).is_ok_and(|id| self.store().index.lock().counted_bytes(id) > 0)
+        node(self.store(), path).is_ok_and(|id| self.store().index().lock().counted_bytes(id) > 0)
     }
 
     /// Checks that eviction is fair when the number of keys is the limit. While one tenant has more than its share of

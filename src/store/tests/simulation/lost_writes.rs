@@ -27,7 +27,7 @@ impl World<'_> {
             else {
                 return Ok(false);
             };
-            let is_recent = !store.horizon.covers(&file) || !store.horizon.covers_time(attr.mtime);
+            let is_recent = !store.horizon().covers(&file) || !store.horizon().covers_time(attr.mtime);
             if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }
@@ -48,7 +48,7 @@ impl World<'_> {
     pub(super) fn has_shadow(&self, path: &Path) -> bool {
         let store = self.store();
         let place = node(store, path).and_then(|id| store.records().locate(id));
-        place.is_ok_and(|(home, place)| store.index.lock().has_shadow(home.number, &place.key))
+        place.is_ok_and(|(home, place)| store.index().lock().has_shadow(home.number, &place.key))
     }
 
     /// A start that has deleted a damaged record serves its older copy again.
@@ -72,14 +72,14 @@ impl World<'_> {
     /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.
     pub(super) fn drop_damaged(&mut self, after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let damaged = store.disk.health().damaged();
+        let damaged = store.disk().health().damaged();
         if damaged.is_empty() {
             return Ok(());
         }
         let is_damaged = |path: &&Path| node(&store, path).is_ok_and(|id| damaged.contains(&id.0));
         let paths: Vec<Path> =
             self.model.tree.keys().chain(after.tree.keys()).filter(is_damaged).cloned().collect();
-        store.check_disk(false);
+        store.disk_check().check_disk(false);
         for path in paths {
             require!(node(&store, &path).is_err(), "a value whose sync has failed stays: {path:?}");
             self.model.tree.remove(&path);
@@ -102,9 +102,9 @@ impl World<'_> {
     /// that the store has deleted.
     pub(super) fn recover_disk(&mut self, suspects: &[Path], after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let health = store.disk.health();
+        let health = store.disk().health();
         if health.is_failed() {
-            store.check_disk(false);
+            store.disk_check().check_disk(false);
         }
         require!(
             !health.is_failed() && !health.has_loss(),

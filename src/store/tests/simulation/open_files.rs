@@ -111,11 +111,11 @@ impl OpenFiles {
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
         store.survivors().set_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
-        store.on_discarded(Arc::new(move |id, _, is_room_needed| {
+        store.watch().on_discarded(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
             !readable.contains(&id) || is_room_needed && readable.remove(&id)
         }));
-        let (mount, events) = (Arc::clone(&self.mount), store.subscribe());
+        let (mount, events) = (Arc::clone(&self.mount), store.events().subscribe());
         std::thread::spawn(move || {
             for event in events {
                 if let Event::Emptied { known, .. } = &event {
@@ -232,7 +232,7 @@ impl World<'_> {
     /// The inodes of the edits from before the last start. Each lasts until its readers have closed the file too.
     fn inherited_edits(&self) -> HashSet<u64> {
         let survivors: HashMap<_, _> = self.store().survivors().all().into_iter().collect();
-        let inherited = self.store().writes.all().into_iter().filter(|it| survivors.contains_key(&it.node));
+        let inherited = self.store().writes().all().into_iter().filter(|it| survivors.contains_key(&it.node));
         inherited.map(|it| it.file.metadata().unwrap().ino()).collect()
     }
 
@@ -243,7 +243,7 @@ impl World<'_> {
 
     /// Whether the store lists deleted records that may be lent.
     pub(super) fn has_loans(&self) -> bool {
-        let loans = &self.store().index.lock().loans;
+        let loans = &self.store().index().lock().loans;
         loans.deleted.len() > 0 || !loans.is_idle()
     }
 
@@ -267,11 +267,11 @@ impl World<'_> {
     /// Keeps a lent descriptor, unless the store refuses to lend. Like a survivor, it has no close that the store would see.
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
-        let through = crate::os::Handles::on(store.disk.data());
+        let through = crate::os::Handles::on(store.disk().data());
         let file = match store
             .records()
             .begin_lending()
-            .and_then(|()| store.lend_value(id, None, &through, |_, _| Ok(())))
+            .and_then(|()| store.reader().lend_value(id, None, &through, |_, _| Ok(())))
         {
             Err(e) if e.kind() == Kind::Unsupported => return Ok(false),
             lent => Arc::new(lent?.ok_or_else(gone)?),

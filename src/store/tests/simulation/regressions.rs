@@ -530,7 +530,7 @@ fn on_a_fragmented_disk_a_count_lacks_only_the_block_that_writeback_adds() {
     let records = disk.store().join("data/t");
     let on_disk = bytes_below(&records);
     assert!(!is_count_right(&records, on_disk - 8192, on_disk));
-    assert_eq!(world.store().check_against_disk().unwrap(), [""; 0]);
+    assert_eq!(world.store().reporter().check_against_disk().unwrap(), [""; 0]);
     assert_eq!(world.store().usage(None).0, on_disk);
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Survivor {
 impl Survivor {
     /// Whether this is a lent record that was removed, and that the store counts only once no removal has files left to delete.
     fn waits_for_trash(&self, store: &Store) -> bool {
-        let (handle, index) = (store.records().handle_of(&*self.file), store.index.lock());
+        let (handle, index) = (store.records().handle_of(&*self.file), store.index().lock());
         let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
         self.holder == BORROWER && is_listed && index.has_undeleted()
     }
@@ -52,7 +52,7 @@ impl World<'_> {
         }
         self.excuse_loans_of_unfinished_removals();
         let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
-        let is_calm = !self.has_met_errors && !store.run_state.was_unclean() && !self.is_moving();
+        let is_calm = !self.has_met_errors && !store.run_state().was_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint =
             is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
         // The guarded tenant's own staged files would take it beyond its reserve.
@@ -95,7 +95,7 @@ impl World<'_> {
                 drop(survivor.file.write_all_at(&vec![7; bytes], end));
             }
             // The first round revokes, and the second truncates.
-            (0..2).for_each(|_| self.store().sample_writes());
+            (0..2).for_each(|_| self.store().watch().sample_writes());
         }
     }
 
@@ -114,7 +114,7 @@ impl World<'_> {
         require!(
             !std::mem::take(&mut files.expects_checkpoint)
                 || is_faulted
-                || store.run_state.is_from_checkpoint(),
+                || store.run_state().is_from_checkpoint(),
             "open files make a hand-over scan the store: {} of them",
             files.survivors.len()
         );
@@ -140,7 +140,7 @@ impl World<'_> {
             };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
             let open =
-                store.home(&tenant(name)).map_or(0, |home| store.index.lock().open_bytes.of(home.number));
+                store.home(&tenant(name)).map_or(0, |home| store.index().lock().open_bytes.of(home.number));
             require!(
                 open >= held,
                 "survivors escape their tenant: {name} holds {held} bytes, and {open} count"

@@ -224,7 +224,7 @@ impl<'a> World<'a> {
         let (evictions_before, was_moving) = (self.evictions(), self.is_moving());
         let (tenant, is_tight) = (self.tenant_of(op), self.is_tight(op));
         self.is_write_cut = false;
-        let failures = self.store().disk_status().failures;
+        let failures = self.store().disk_check().disk_status().failures;
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
         let shadowing: Vec<_> = damaged.iter().flatten().filter(|it| self.has_shadow(it)).cloned().collect();
         if let Op::FailFile(path) = op {
@@ -243,7 +243,7 @@ impl<'a> World<'a> {
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
         later_puts.map_or(Ok(()), LaterPuts::end)?;
-        let has_disk_failed = self.store().disk_status().failures > failures;
+        let has_disk_failed = self.store().disk_check().disk_status().failures > failures;
         let restarts = injector.0.borrow().has_crashed
             || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));
         self.open_files.has_crashed_unasked = injector.0.borrow().has_crashed;
@@ -408,7 +408,7 @@ impl<'a> World<'a> {
 
     /// Returns whether a directory rename still has records to move to their new keys.
     pub(super) fn is_moving(&self) -> bool {
-        self.store().index.lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
+        self.store().index().lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
     }
 
     /// Returns a tenant in which a directory rename still has records to move, if there is one.
@@ -434,10 +434,11 @@ impl<'a> World<'a> {
         let store = Arc::clone(self.store());
         let dirs = || self.model.tree.keys().filter(|path| self.model.is_dir(path) && !path.key.is_empty());
         let is_recorded = |path: &Path| {
-            node(&store, path).is_ok_and(|id| store.index.lock().dir(id).is_ok_and(|dir| dir.recorded))
+            node(&store, path).is_ok_and(|id| store.index().lock().dir(id).is_ok_and(|dir| dir.recorded))
         };
-        let keeps =
-            |name| node(&store, &Path::top(name)).and_then(|top| store.keeps_directories(top)).unwrap();
+        let keeps = |name| {
+            node(&store, &Path::top(name)).and_then(|top| store.attributes().keeps_directories(top)).unwrap()
+        };
         let is_kept = |path: &&Path| {
             matches!(op, Op::Remove { tenant, .. } if tenant.is_none_or(|name| name == path.tenant))
                 && keeps(path.tenant)
@@ -475,7 +476,7 @@ impl<'a> World<'a> {
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
         self.has_inherited_errors =
-            had_errors && self.is_editing(None) && self.store().recovery.is_from_checkpoint();
+            had_errors && self.is_editing(None) && self.store().run_state().is_from_checkpoint();
         self.open_files.connect(self.store());
         Ok(is_faulted)
     }
