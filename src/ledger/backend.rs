@@ -37,7 +37,7 @@ const MOST_READ_AHEAD_BYTES: u64 = 64 << 20;
 const READ_AHEAD_BYTES: NonZeroU64 = NonZeroU64::new(128 << 10).unwrap();
 
 /// Asks the disk for the whole file at once. redb checks each page at an open, one after another, while clients wait.
-fn read_ahead(file: &File) {
+pub(super) fn read_ahead(file: &File) {
     let length = file.metadata().map_or(0, |found| found.len()).min(MOST_READ_AHEAD_BYTES);
     for offset in (0..length).step_by(READ_AHEAD_BYTES.get() as usize) {
         if let Err(errno) = rustix::fs::fadvise(file, offset, Some(READ_AHEAD_BYTES), Advice::WillNeed) {

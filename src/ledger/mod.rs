@@ -22,6 +22,7 @@ pub mod fuzz;
 mod last_requests;
 mod local;
 mod markers;
+mod overlay;
 mod request;
 mod row;
 mod rules;
@@ -48,6 +49,7 @@ pub use local::LocalLedger;
 pub use markers::Applied;
 pub use request::{Pending, Request, RequestName, RequestState, Submitted};
 pub use storage::StorageFile;
+pub(crate) use summary::look_in_place;
 pub use summary::{LedgerSummary, look};
 pub use trouble::{Lasting, Trouble};
 

@@ -9,11 +9,13 @@ use redb::backends::InMemoryBackend;
 use redb::{ReadableDatabase, ReadableTableMetadata, StorageBackend};
 use uuid::Uuid;
 
+use super::backend::read_ahead;
 use super::baseline::Baseline;
 use super::commit_slot::{HEADER_BYTES, follow_newest};
 use super::database::{builder, damaged};
 use super::failure::{caught, corrupt};
 use super::markers::Applied;
+use super::overlay::Overlay;
 use super::tables;
 use crate::error::{Error, Kind, Result};
 
@@ -36,18 +38,48 @@ pub struct LedgerSummary {
 /// # Errors
 /// [`Kind::Corrupt`] where the file is not, or not wholly, the ledger of this storage.
 pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
+    look_at(path, storage, || copy_of(file))
+}
+
+/// Like [`look`], without the cost of a copy. The caller must hold the store's lock, so that nobody writes the file.
+pub(crate) fn look_in_place(path: &Path, storage: Uuid, file: File) -> Result<LedgerSummary> {
+    look_at(path, storage, || overlay_of(file))
+}
+
+fn look_at<B: StorageBackend>(
+    path: &Path,
+    storage: Uuid,
+    view: impl FnOnce() -> Result<B>,
+) -> Result<LedgerSummary> {
     let seen = caught(|| {
-        let database = builder().create_with_backend(copy_of(file)?)?;
+        let database = builder().create_with_backend(view()?)?;
         known(&database, storage)
     });
     seen.map_err(|e| if e.kind() == Kind::Corrupt { damaged(path, &e) } else { e })
 }
 
-fn copy_of(file: &File) -> Result<InMemoryBackend> {
+fn length_of(file: &File) -> Result<u64> {
     let length = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len();
     if length < HEADER_BYTES as u64 {
         return Err(corrupt("it is empty"));
     }
+    Ok(length)
+}
+
+fn overlay_of(file: File) -> Result<Overlay> {
+    let length = length_of(&file)?;
+    read_ahead(&file);
+    let overlay = Overlay::new(file, length);
+    let unreadable = |e| Error::os("cannot read the ledger", e);
+    let mut header = [0; HEADER_BYTES];
+    overlay.read(0, &mut header).map_err(unreadable)?;
+    follow_newest(&mut header);
+    overlay.write(0, &header).map_err(unreadable)?;
+    Ok(overlay)
+}
+
+fn copy_of(file: &File) -> Result<InMemoryBackend> {
+    let length = length_of(file)?;
     let not_copied = |e| corrupt(format!("it cannot be copied: {e}"));
     let copy = InMemoryBackend::new();
     copy.set_len(length).map_err(not_copied)?;

@@ -197,7 +197,7 @@ fn check_ledger_against_data(
     check_removals: fn(&Dir, &Applied) -> Result<()>,
 ) -> Result<()> {
     let Some(file) = root.open_file(layout::LEDGER, false)? else { return Ok(()) };
-    let known = ledger::look(&path.join(layout::LEDGER), storage_id, &file)?;
+    let known = ledger::look_in_place(&path.join(layout::LEDGER), storage_id, file)?;
     match root.open_dir_if_any(layout::DATA)? {
         Some(data) => check_removals(&data, &known.removed),
         None if known.registered => Err(Error::new(
