@@ -450,6 +450,14 @@ impl Mount {
         if main.is_supervisor { self.find_process(is_handed) } else { main.pid }
     }
 
+    /// The number in a line such as `VmRSS:` of the daemon's status in /proc. Sizes are in KiB.
+    #[track_caller]
+    pub(crate) fn process_status(&self, name: &str) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        line.split_whitespace().next().unwrap().parse().unwrap()
+    }
+
     /// The supervisor, or the daemon of a mount that has none.
     pub(crate) fn main_pid(&self) -> Pid {
         self.main.expect("mounted").pid

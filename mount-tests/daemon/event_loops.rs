@@ -76,9 +76,7 @@ fn an_idle_daemon_takes_less_memory_than_one_request_buffer() {
     }
     let m = Builder::new().arg("--event-loops=2").mount();
     fs::write(m.key("k"), "value").unwrap();
-    let status = fs::read_to_string(format!("/proc/{}/status", m.pid().as_raw_nonzero())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
-    let kib: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
+    let kib = m.process_status("RssAnon:");
     assert!(kib < 16 << 10, "{kib} KiB");
 }
 

@@ -40,14 +40,6 @@ for t in threads: t.join()"
     );
 }
 
-/// The most memory that a process has had.
-#[cfg(feature = "failpoints")]
-fn peak_mib(process: rustix::process::Pid) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).unwrap();
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    kib.unwrap().trim().parse::<u64>().unwrap() >> 10
-}
-
 /// Holds all writes before the disk until `count` threads have sent one, and returns by how much the daemon has grown.
 #[cfg(feature = "failpoints")]
 fn growth_in_mib(m: &crate::harness::Mount, count: usize, bytes: usize) -> u64 {
@@ -55,13 +47,13 @@ fn growth_in_mib(m: &crate::harness::Mount, count: usize, bytes: usize) -> u64 {
     let mut writers = m.peer();
     writers.run(AT_ONCE);
     writers.run(&format!("v = os.urandom({bytes}); fds = create({count})"));
-    let daemon = m.pid();
-    let before = peak_mib(daemon);
+    let peak_mib = || m.process_status("VmHWM:") >> 10;
+    let before = peak_mib();
     let disk = crate::barrier::Barrier::at(m, "write.data");
     writers.run("threads = at_once(lambda fd: os.write(fd, v), fds)");
     drop(disk.hold(16));
     writers.run("for t in threads: t.join()\nfor fd in fds: os.close(fd)");
-    let growth = peak_mib(daemon) - before;
+    let growth = peak_mib() - before;
     writers.run(&format!("assert all(read(M + f'/{{n}}') == v for n in range({count}))"));
     growth
 }

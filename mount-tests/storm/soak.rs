@@ -120,14 +120,8 @@ const COLUMNS: [&str; 6] = ["resident KiB", "descriptors", "threads", "write us"
 type Sample = [u64; COLUMNS.len()];
 
 fn sample(m: &Mount, churn: &Churn) -> Sample {
-    let process = PathBuf::from(format!("/proc/{}", m.pid().as_raw_nonzero()));
-    let status = fs::read_to_string(process.join("status")).unwrap();
-    let number = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        line.split_whitespace().next().unwrap().parse().unwrap()
-    };
     let [write, read, beside] = churn.latencies();
-    [number("VmRSS:"), descriptors(m).1, number("Threads:"), write, read, beside]
+    [m.process_status("VmRSS:"), descriptors(m).1, m.process_status("Threads:"), write, read, beside]
 }
 
 /// The daemon's descriptors: of shards (`TENANT/EPOCH/h/h`), which stay open for a second after their use, and the others.

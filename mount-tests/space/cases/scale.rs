@@ -128,10 +128,8 @@ fn u058_directories_stay_until_they_are_removed() {
     });
 }
 
-fn resident_bytes(pid: Pid) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap();
-    let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
+fn resident_bytes(m: &Mount) -> u64 {
+    m.process_status("VmRSS:") * 1024
 }
 
 /// What a key costs of memory is bounded, a walk adds nothing that stays, and keys that go give theirs back.
@@ -145,7 +143,7 @@ fn u059_memory_follows_the_number_of_keys() {
         const DROP_ENTRIES: &str = "mount -i -o remount --options-mode ignore $R";
         const KEYS: u32 = 5000;
         make_keys(m, "%064x", 500);
-        let base = resident_bytes(m.pid());
+        let base = resident_bytes(m);
         python(
             m,
             &format!(
@@ -155,15 +153,15 @@ fn u059_memory_follows_the_number_of_keys() {
         .ok();
         let forget = &format!("find $R | wc -l; {DROP_ENTRIES}");
         shell(m, forget).ok();
-        let with_keys = resident_bytes(m.pid());
+        let with_keys = resident_bytes(m);
         for _ in 0..3 {
             shell(m, forget).ok();
         }
-        let walked = resident_bytes(m.pid());
+        let walked = resident_bytes(m);
         shell(m, &format!("find $M -type f -delete; {DROP_ENTRIES}")).ok();
         // The sizing estimator samples all of so few keys, at some 200 bytes each, and keeps its tables.
         let near = base + (4 << 20) + u64::from(KEYS) * 400;
-        let given_back = wait_until(PATIENCE, || resident_bytes(m.pid()) <= near);
+        let given_back = wait_until(PATIENCE, || resident_bytes(m) <= near);
         // What the daemon keeps of a key is some 200 bytes; a walk has a few megabytes in flight.
         assert!(
             with_keys - base < u64::from(KEYS) * 600 + (4 << 20),
@@ -171,7 +169,7 @@ fn u059_memory_follows_the_number_of_keys() {
             (with_keys - base) / u64::from(KEYS)
         );
         assert!(walked < with_keys + (4 << 20), "{with_keys} before more walks, {walked} after them");
-        assert!(given_back, "{base} before, {} after all keys went", resident_bytes(m.pid()));
+        assert!(given_back, "{base} before, {} after all keys went", resident_bytes(m));
     });
 }
 
