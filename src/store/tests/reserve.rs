@@ -187,3 +187,17 @@ fn a_reserve_does_not_let_empty_keys_evict_other_tenants() {
     assert!(bench.child(t, b"value").is_some(), "its reserve protects the value");
     bench.sound();
 }
+
+#[test]
+fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
+    let bench = of_size(1024);
+    let t = reserving(&bench, 2 * VALUE_BYTES, &[b"x", b"y", b"z"]);
+    let [victim, other] = [b"x", b"y"].map(|name| bench.child(t, name).unwrap());
+    let mut index = bench.index().lock();
+    let number = index.at(victim.slot()).tenant;
+    let key = index.key_of(victim.slot()).unwrap();
+    index.add_shadow(number, key, VALUE_BYTES);
+    assert!(!index.is_reserved(other.slot()));
+    index.departures.victims.insert(victim, crate::store::index::waiting::Place::LAST);
+    assert!(index.is_reserved(other.slot()));
+}
