@@ -449,7 +449,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Read, ino);
         screen!(fs, req, reply, Asked::Read, About::Inode(ino));
         let from = Position { fh, offset };
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 fs.workers.count_request();
                 fs.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
@@ -474,7 +474,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Write, ino);
         screen!(fs, req, reply, Asked::Write, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 let who = fs.caller(req);
                 if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
@@ -491,7 +491,7 @@ impl Filesystem for Dispatcher {
                 };
                 fs.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
                 // A writer that skips the page cache sends no GETXATTR. Another event loop takes its next request.
-                if offset == 0 && !fs.is_passthrough() {
+                if offset == 0 && !fs.opens.is_passthrough() {
                     fs.prepare_next_temporary();
                 }
             }
@@ -503,7 +503,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Flush, ino);
         screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
         let who = fs.caller(req);
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.once_written(fh, move |fs| fs.flush(who, fh, reply)),
             Inode::Virtual(v) => fs.flush_virtual(who, v, fh, reply),
         }
@@ -521,7 +521,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Release, ino);
         screen!(fs, req, reply, Asked::Release, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.once_written(fh, move |fs| fs.release_file(fh, reply)),
             Inode::Virtual(v) => fs.release_virtual(v, fh, reply),
         }
@@ -530,7 +530,7 @@ impl Filesystem for Dispatcher {
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsync, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.fsync(fh, datasync, |done| reply.answer(done)),
             Inode::Virtual(_) => reply.ok(),
         }
@@ -651,7 +651,7 @@ impl Filesystem for Dispatcher {
             _ => Asked::Ioctl,
         };
         screen!(fs, req, reply, asked, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
                 fs.on_pool(Work::Change, reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
@@ -690,7 +690,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_untimed();
         screen!(fs, req, reply, Asked::Poll, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => reply.poll(events),
             Inode::Virtual(v) => {
                 let wanted = flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY).then_some(notifier);
@@ -711,7 +711,7 @@ impl Filesystem for Dispatcher {
     ) {
         let (fs, range) = (self.begin(Operation::Other, ino), Allocation { mode, offset, length });
         screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.on_pool(Work::Change, reply, move |fs| fs.fallocate(fh, range)),
             Inode::Virtual(_) => reply.error(Errno::EPERM),
         }
@@ -728,7 +728,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_untimed();
         screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
-        match fs.inode(ino) {
+        match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.once_written(fh, move |fs| reply.answer(fs.lseek(fh, offset, whence))),
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
         }
@@ -751,7 +751,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::CopyRange, About::Inode(ino_out));
         let [from, to] =
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
-        match (fs.inode(ino_in), fs.inode(ino_out)) {
+        match (fs.inodes.inode(ino_in), fs.inodes.inode(ino_out)) {
             (Inode::Node(_), Inode::Node(_)) => {
                 fs.on_pool(Work::Change, reply, move |fs| fs.copy_range(from, to, len))
             }

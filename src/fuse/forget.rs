@@ -18,7 +18,7 @@ impl Fs {
             return self.gate.rest();
         }
         if !self.inodes.inherited().is_pending(ino.0)
-            && let Inode::Node(id) = self.inode(ino)
+            && let Inode::Node(id) = self.inodes.inode(ino)
             && id != self.inodes.top()
         {
             self.release_node(id, n);

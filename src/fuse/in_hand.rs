@@ -39,7 +39,7 @@ impl<Stopwatch: Send + Sync> Request for Timed<Stopwatch> {
 impl Fs {
     /// The number of the tenant whose keys an inode belongs to.
     fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
-        let node = match self.inode(ino) {
+        let node = match self.inodes.inode(ino) {
             Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
             _ => self.inodes.node(ino).ok()?,
         };
@@ -105,8 +105,8 @@ impl Drop for InHand<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::fuse::open_files::retried_lookups::tests::quiet;
-    use crate::fuse::virtual_files::VirtualIno;
+    use crate::fuse::inodes::virtual_ino::VirtualIno;
+    use crate::fuse::tests::quiet;
     use crate::key::Tenant;
 
     #[test]
@@ -115,6 +115,9 @@ mod tests {
         let top = fs.store.tenant_node(&Tenant::default_tenant()).unwrap();
         let first = VirtualIno::directory(top.slot()).number();
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key()).unwrap();
-        assert_eq!(fs.tenant_number(fs.virtual_ino(by_key)), Some(fs.store.home_of(top).unwrap().number));
+        assert_eq!(
+            fs.tenant_number(fs.inodes.virtual_ino(by_key)),
+            Some(fs.store.home_of(top).unwrap().number)
+        );
     }
 }

@@ -58,6 +58,6 @@ impl Fs {
         }
         let offered = self.settings.passthrough != Passthrough::Off
             && passthrough::negotiate(config, self.store.is_stacked());
-        self.passthrough.store(offered, std::sync::atomic::Ordering::Relaxed);
+        self.opens.set_passthrough(offered);
     }
 }

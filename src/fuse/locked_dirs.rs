@@ -72,14 +72,14 @@ enum Stage {
 
 impl Stage {
     /// Whether the first request of the retry has yet to come.
-    fn is_sent(&self) -> bool {
+    pub(super) fn is_sent(&self) -> bool {
         matches!(self, Stage::Sent(_) | Stage::SentFromGate)
     }
 }
 
 struct Retry {
-    locked: Locked,
-    stage: Stage,
+    pub(super) locked: Locked,
+    pub(super) stage: Stage,
     until: Instant,
 }
 
@@ -101,7 +101,10 @@ impl LockedDirs {
         LockedDirs { retries, has_retries, timed_out, begun: Instant::now() }
     }
 
-    fn with_retries<T>(&self, change: impl FnOnce(&mut HashMap<u32, Retry>) -> Option<T>) -> Option<T> {
+    pub(super) fn with_retries<T>(
+        &self,
+        change: impl FnOnce(&mut HashMap<u32, Retry>) -> Option<T>,
+    ) -> Option<T> {
         if !self.has_retries.load(Ordering::Acquire) {
             return None;
         }
@@ -111,13 +114,13 @@ impl LockedDirs {
         change(&mut retries)
     }
 
-    fn expect(&self, locked: Locked, stage: Stage) {
+    pub(super) fn expect(&self, locked: Locked, stage: Stage) {
         let mut retries = self.retries.lock();
         retries.insert(locked.who.tid, Retry { locked, stage, until: Instant::now() + RETRY_LIFE });
         self.has_retries.store(true, Ordering::Release);
     }
 
-    fn has_timed_out(&self, dir: INodeNo) -> bool {
+    pub(super) fn has_timed_out(&self, dir: INodeNo) -> bool {
         let mut timed_out = self.timed_out.lock();
         timed_out.retain(|_, until| Instant::now() < *until);
         timed_out.contains_key(&dir)

@@ -31,18 +31,30 @@ mod tests;
 mod virtual_files;
 mod writes;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use fuser::INodeNo;
-
 use crate::config::MountSettings;
 use crate::control::removals::Removals;
-use crate::error::{Error, Kind, Result};
-use crate::key::RESERVED;
 use crate::os::mountinfo;
 use crate::store::{NodeId, Store};
+use crate::workers::Workers;
+use identify::Idmap;
+use inodes::Inodes;
+use inodes::virtual_ino::VirtualIno;
+use kernel_cache::KernelCache;
+use loads::channels::Channels;
+use locked_dirs::LockedDirs;
+use open_files::cut_off::Aliases;
+use open_files::deferred::Deferred;
+use open_files::pending_write::Writes;
+use open_files::retried_lookups::Retries;
+use open_files::table::OpenFileTable;
+use takeover::backings::Backings;
+use takeover::gate::Gate;
+use takeover::held::HeldRequests;
+use virtual_files::streams::Streams;
 
 pub use crate::channels::threads::HELD_THREADS;
 pub use crate::os::{fusermount, mounts::detach};
@@ -65,65 +77,54 @@ const MAX_WRITE_BYTES: u32 = 1 << 20;
 /// What a number stands for.
 enum Inode {
     Node(NodeId),
-    Virtual(virtual_files::VirtualIno),
+    Virtual(VirtualIno),
 }
 
 /// The filesystem, shared by the event loops and the threads beside them. Each part keeps its fields to its own file or folder.
 struct Fs {
     /// For work that a method without an `Arc` hands to another thread.
     me: Weak<Fs>,
-    store: Arc<Store>,
-    removals: Arc<Removals>,
-    settings: MountSettings,
-    inodes: Arc<inodes::Inodes>,
-    cache: kernel_cache::KernelCache,
-    workers: crate::workers::Workers,
     /// The descriptors that added event loops read from.
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
-    opens: open_files::table::OpenFileTable,
-    writes: Arc<open_files::pending_write::Writes>,
-    deferred: open_files::deferred::Deferred,
-    aliases: open_files::cut_off::Aliases,
-    channels: loads::channels::Channels,
-    /// Threads whose request was answered with ESTALE, which the kernel retries.
-    retries: open_files::retried_lookups::Retries,
-    locked: locked_dirs::LockedDirs,
-    streams: virtual_files::streams::Streams,
-    gate: takeover::gate::Gate,
+    deferred: Deferred,
+    aliases: Aliases,
+    channels: Channels,
+    streams: Streams,
     /// Set in a stand-in.
     stand_in: Option<stand_in::StandIn>,
-    held: takeover::held::HeldRequests,
     /// Set if another daemon may take the connection over.
-    backings: OnceLock<Arc<takeover::backings::Backings>>,
-    idmap: identify::Idmap,
-    passthrough: AtomicBool,
+    backings: OnceLock<Arc<Backings>>,
     /// `--direct-io native`.
     has_native_direct_io: AtomicBool,
     /// `--uncached-writes`.
     has_uncached_writes: AtomicBool,
     /// An on-access scanner has opened a file that was being written.
     has_scanner: AtomicBool,
+    idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    held: Arc<HeldRequests>,
+    locked: Arc<LockedDirs>,
+    retries: Arc<Retries>,
+    gate: Arc<Gate>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    removals: Arc<Removals>,
+    store: Arc<Store>,
 }
 
 tables!(Fs {
-    store, inodes, cache, workers, added_loops, opens, writes, deferred, aliases, channels, retries, locked,
-    streams, gate, stand_in, held, backings
-} except { removals, settings });
+    added_loops, deferred, aliases, channels, streams, stand_in, backings, held, locked, retries, gate,
+    writes, opens, workers, cache, inodes, store
+} except {
+    settings, removals
+});
 
 impl Fs {
-    fn inode(&self, ino: INodeNo) -> Inode {
-        match self.inodes.virtual_number(ino) {
-            Some(number) => Inode::Virtual(virtual_files::VirtualIno::from_number(number)),
-            None => Inode::Node(self.inodes.node_or_nowhere(ino)),
-        }
-    }
-
-    fn virtual_ino(&self, v: virtual_files::VirtualIno) -> INodeNo {
-        INodeNo(self.inodes.incarnation().mark(v.number()))
-    }
-
     /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
     fn is_read_only(&self) -> bool {
         let mut mounts = mountinfo::read().unwrap_or_default();
@@ -133,23 +134,5 @@ impl Fs {
 
     fn began_read_only(&self) -> bool {
         self.settings.kernel_options.iter().any(|option| option == "ro")
-    }
-
-    fn is_passthrough(&self) -> bool {
-        self.passthrough.load(Ordering::Relaxed)
-    }
-
-    /// Whether `.fencefs` is the reserved name in this directory.
-    fn reserves(&self, parent: NodeId, name: &[u8]) -> bool {
-        name == RESERVED && (parent == self.inodes.top() || self.store.is_tenant_dir(parent))
-    }
-
-    /// Refuses changes of the reserved name.
-    fn unreserved(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        if self.reserves(parent, name) {
-            Err(Error::new(Kind::NotPermitted, "the name .fencefs is reserved here"))
-        } else {
-            Ok(())
-        }
     }
 }

@@ -6,25 +6,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::sync::{Condvar, Mutex};
 use fuser::{Config, MountOption, Session, SessionACL};
 
-use super::Fs;
-use super::event_loops::Loops;
+use super::event_loops::{self, Loops};
 use super::identify::Idmap;
 use super::in_hand::Dispatcher;
 use super::inodes::Inodes;
-use super::kernel_cache::KernelCache;
 use super::kernel_cache::declared_tenants::TenantDeclarer;
 use super::kernel_cache::invalidate::Invalidator;
-use super::kernel_cache::{boundary, probe, store_events};
-use super::open_files::table;
+use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events};
+use super::locked_dirs::LockedDirs;
+use super::open_files::cut_off;
+use super::open_files::pending_write::Writes;
+use super::open_files::retried_lookups::Retries;
+use super::open_files::table::OpenFileTable;
+use super::reply::report_errors_to;
 use super::takeover::backings::Backings;
 use super::takeover::gate::Gate;
+use super::takeover::held::HeldRequests;
 use super::takeover::release::ReleasePlan;
 use super::takeover::take::Takeover;
 use super::virtual_files::streams::{self, Streams};
-use super::{event_loops, passthrough, read_window};
+use super::{Fs, passthrough, read_window};
 use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::{Removals, Serving};
 use crate::control::report::MountFacts;
@@ -34,6 +37,7 @@ use crate::os::lending::Users;
 use crate::os::mounts::{detach_as_any_user, detached, number_at, number_of, put_in_place};
 use crate::os::{self, device, idmap, notify};
 use crate::store::{ROOT, Store};
+use crate::sync::{Condvar, Mutex};
 use crate::workers::Workers;
 
 /// How long a mount that was told to stop waits for files that are still open.
@@ -172,42 +176,51 @@ impl Fs {
         inodes: Inodes,
         loops: Loops,
     ) -> Result<Arc<Fs>> {
-        let (store, inodes) = (Arc::clone(removals.store()), Arc::new(inodes));
-        let workers = Workers::start(store.settings().keep_awake, loops.least)?;
+        let store = Arc::clone(removals.store());
+        let inodes = Arc::new(inodes);
+        let workers = Arc::new(Workers::start(store.settings().keep_awake, loops.least)?);
         *removals.serving.lock() = Some(Serving {
             event_loops: loops.all,
             keeps_awake: workers.keep_awake(),
             lending: Some(false),
             lending_off_reason: None,
         });
-        super::reply::report_errors_to(&store);
+        report_errors_to(&store);
+        let settings = Arc::new(settings.clone());
+        let cache = Arc::new(KernelCache::new(&store, &inodes));
+        let opens = Arc::new(OpenFileTable::new(inodes.incarnation()));
+        let writes = Arc::new(Writes::default());
+        let gate = Arc::new(Gate::default());
+        let retries = Arc::new(Retries::default());
+        let locked = Arc::new(LockedDirs::new());
+        let held = Arc::new(HeldRequests::default());
+
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
-            settings: settings.clone(),
-            cache: KernelCache::new(&store, &inodes),
-            opens: table::OpenFileTable::new(inodes.incarnation()),
-            writes: Arc::default(),
+            added_loops: Default::default(),
             deferred: Default::default(),
             aliases: Default::default(),
             channels: Default::default(),
-            retries: Default::default(),
-            added_loops: Default::default(),
-            locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
-            gate: Gate::default(),
             stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
-            held: Default::default(),
             backings: Default::default(),
-            idmap: Idmap::default(),
-            passthrough: AtomicBool::new(false),
             has_native_direct_io: AtomicBool::new(false),
             has_uncached_writes: AtomicBool::new(false),
             has_scanner: AtomicBool::new(false),
+            idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
-            inodes,
+            held,
+            locked,
+            retries,
+            gate,
+            writes,
+            opens,
             workers,
-            store,
+            cache,
+            inodes,
+            settings,
             removals,
+            store,
         }))
     }
 }
@@ -238,7 +251,7 @@ impl Mount {
     }
 
     pub(crate) fn tenant_declarer(&self) -> TenantDeclarer {
-        TenantDeclarer(Arc::clone(&self.fs))
+        TenantDeclarer::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
     }
 
     /// Tells what the mount alone knows of itself, whenever it is called.
@@ -336,7 +349,7 @@ impl Mount {
             mount.fs.backings.get_or_init(|| Arc::new(backings));
         }
         mount.probe_passthrough()?;
-        if !mount.fs.is_passthrough() {
+        if !mount.fs.opens.is_passthrough() {
             mount.fs.opens.has_wide_window.store(number.is_ok_and(read_window::widen), Ordering::Relaxed);
         }
         mount.probe_notifications();
@@ -346,14 +359,14 @@ impl Mount {
         mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
-            super::kernel_cache::inherited::start(&mount.fs, Invalidator::new(&mount.session))?;
+            inherited::start(&mount.fs.cache, Invalidator::new(&mount.session))?;
             mount.fs.inherit_retries();
         }
-        store_events::start(&mount.fs, for_events)?;
-        super::open_files::cut_off::start(&mount.fs, mountpoint, &device, identity);
+        store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
+        cut_off::start(&mount.fs, mountpoint, &device, identity);
         event_loops::start(&mount.fs, device, acl);
         streams::report_outcomes(&mount.fs);
-        boundary::start(&mount.fs);
+        boundary::start(&mount.fs.cache);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;
         Ok(mount)
     }
@@ -367,7 +380,7 @@ impl Mount {
             );
             return Ok(());
         }
-        let tried = if self.fs.is_passthrough() {
+        let tried = if self.fs.opens.is_passthrough() {
             let file = self.fs.store.probe_file()?;
             match self.fs.backings.get() {
                 Some(backings) => backings.try_file(&self.session, &file),
@@ -391,7 +404,7 @@ impl Mount {
                 log::info!(
                     "no kernel passthrough ({why}): all reads and writes go through the daemon, which is slower"
                 );
-                self.fs.passthrough.store(false, Ordering::Relaxed);
+                self.fs.opens.set_passthrough(false);
                 Ok(())
             }
         }

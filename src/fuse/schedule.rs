@@ -23,20 +23,20 @@ pub(super) enum RunOn {
 
 /// When and where a request runs.
 pub(super) struct Plan {
-    pub(super) on: RunOn,
+    pub(crate) on: RunOn,
     /// Its kind, if it comes to the pool.
-    pub(super) work: Work,
+    pub(crate) work: Work,
     /// Whether it waits for a closed fence. A request that holds the kernel's lock of the root directory must not.
-    pub(super) waits: bool,
+    pub(crate) waits: bool,
     /// The writes whose last close may be on its way, and must end first.
-    pub(super) after: Vec<Arc<PendingWrite>>,
+    pub(crate) after: Vec<Arc<PendingWrite>>,
 }
 
 impl Plan {
     pub(super) const READ: Plan =
         Plan { on: RunOn::LoopIfCached, work: Work::Lookup, waits: false, after: Vec::new() };
 
-    pub(super) fn change(is_slow: bool) -> Plan {
+    pub(crate) fn change(is_slow: bool) -> Plan {
         let on = if is_slow { RunOn::Pool } else { RunOn::Loop };
         Plan { on, work: Work::Change, waits: true, after: Vec::new() }
     }

@@ -4,14 +4,30 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tempfile::TempDir;
 
 use super::Fs;
-use super::open_files::retried_lookups::tests::quiet;
+use super::event_loops::Loops;
+use super::inodes::Inodes;
 use super::schedule::Plan;
 use crate::at_once::may_wait;
+use crate::config::{Coordinator, MountSettings, StoreSettings};
+use crate::control::removals::Removals;
 use crate::error::Result;
+use crate::key::Tenant;
 
 const LONG: Duration = Duration::from_secs(60);
+
+/// A filesystem that no kernel knows of, with nothing going on by itself.
+pub(super) fn quiet() -> (TempDir, Arc<Fs>) {
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let (path, settings) = (dir.path().join("store"), StoreSettings::default());
+    let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
+    removals.store().stop_keeper();
+    let top = removals.store().tenant_node(&Tenant::default_tenant()).unwrap();
+    let inodes = Inodes::new(removals.store(), top);
+    (dir, Fs::new(removals, &MountSettings::default(), inodes, Loops::new(None, 1, false)).unwrap())
+}
 
 #[test]
 fn who_waits_for_the_disk_holds_up_nobody() {

@@ -10,6 +10,7 @@ mod put_name;
 mod puts;
 mod searches;
 pub(super) mod unfinished;
+pub(super) mod virtual_ino;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -187,7 +188,7 @@ impl Inodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::fuse::tests::quiet;
     use crate::store::Owner;
 
     #[test]

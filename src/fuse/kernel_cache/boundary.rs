@@ -32,19 +32,18 @@ use std::sync::Arc;
 
 use super::KernelCache;
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::os::notify;
 use crate::scope::Scope;
 use crate::store::{NodeId, ROOT};
 
 /// Has the store ask this mount whenever it accepts or ends a removal.
-pub(in crate::fuse) fn start(fs: &Arc<Fs>) {
-    let store = Arc::clone(&fs.store);
-    let fs = Arc::downgrade(fs);
-    let opened = fs.clone();
+pub(in crate::fuse) fn start(cache: &Arc<KernelCache>) {
+    let store = &cache.store;
+    let accepted = Arc::downgrade(cache);
+    let opened = Arc::downgrade(cache);
     store
-        .on_opened(Arc::new(move || opened.upgrade().iter().for_each(|fs| fs.cache.await_overdue_entries())));
-    store.on_accepted(Arc::new(move || fs.upgrade().is_none_or(|fs| fs.cache.forget_names())));
+        .on_opened(Arc::new(move || opened.upgrade().iter().for_each(|cache| cache.await_overdue_entries())));
+    store.on_accepted(Arc::new(move || accepted.upgrade().is_none_or(|cache| cache.forget_names())));
 }
 
 impl KernelCache {

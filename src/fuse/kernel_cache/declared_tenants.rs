@@ -3,23 +3,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::KernelCache;
 use crate::config::TenantsFile;
 use crate::error::Result;
-use crate::fuse::Fs;
+use crate::fuse::inodes::Inodes;
 use crate::fuse::writes::EntryName;
 use crate::key::Tenant;
-use crate::store::ROOT;
+use crate::store::{ROOT, Store};
 
 /// How long a reload waits for the kernel, which needs the root directory's lock.
 const FORGET_WAIT: Duration = Duration::from_secs(5);
 
 /// Changes a mount's tenants from any thread but an event loop.
-pub(crate) struct TenantDeclarer(pub(in crate::fuse) Arc<Fs>);
+pub(crate) struct TenantDeclarer {
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
 
 impl TenantDeclarer {
+    pub(in crate::fuse) fn new(store: &Arc<Store>, inodes: &Arc<Inodes>, cache: &Arc<KernelCache>) -> Self {
+        TenantDeclarer { cache: Arc::clone(cache), inodes: Arc::clone(inodes), store: Arc::clone(store) }
+    }
+
     /// Returns once clients see the tenants as the file declares them.
     pub(crate) fn declare(&self, file: &TenantsFile) -> Result<()> {
-        let Fs { store, cache, inodes, .. } = &*self.0;
+        let TenantDeclarer { cache, inodes, store } = self;
         let touched = |tenant: &Tenant, is_new: bool| {
             // The entry of a tenant that existed must stay, or its bind mounts would show as deleted.
             if is_new && inodes.top() == ROOT {

@@ -16,7 +16,6 @@ use fuser::INodeNo;
 use super::KernelCache;
 use super::invalidate::Invalidator;
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::os::kernel::{self, Feature};
 use crate::os::notify;
 use crate::sync::spawn;
@@ -33,37 +32,37 @@ fn done_at_start() -> usize {
     4096
 }
 
-pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<()> {
-    let mut first: Vec<u64> = fs.inodes.inherited().numbers().collect();
+pub(in crate::fuse) fn start(cache: &Arc<KernelCache>, invalidator: Invalidator) -> Result<()> {
+    let mut first: Vec<u64> = cache.inodes.inherited().numbers().collect();
     let rest = first.split_off(done_at_start().min(first.len()));
-    fs.cache.forget_first_inherited(&invalidator, first);
+    cache.forget_first_inherited(&invalidator, first);
     // An interim daemon leaves the rest to the next one, and the processors to the opening of the store.
-    if rest.is_empty() || fs.store.opening_store().is_some() {
+    if rest.is_empty() || cache.store.opening_store().is_some() {
         return Ok(());
     }
-    fs.cache.has_inherited_listings.store(true, Ordering::Release);
-    let fs = Arc::downgrade(fs);
+    cache.has_inherited_listings.store(true, Ordering::Release);
+    let cache = Arc::downgrade(cache);
     spawn("fencefs-inherit", move || {
         stall!("inherit.rest");
         let mut absent = Vec::new();
         let mut batches = rest.chunks(BATCH);
-        while let Some(fs) = fs.upgrade() {
+        while let Some(cache) = cache.upgrade() {
             let Some(batch) = batches.next() else {
-                fs.cache.has_inherited_listings.store(false, Ordering::Release);
+                cache.has_inherited_listings.store(false, Ordering::Release);
                 break;
             };
-            absent.extend(fs.cache.adopt_cached(&invalidator, batch));
-            fs.inodes.write_struck();
+            absent.extend(cache.adopt_cached(&invalidator, batch));
+            cache.inodes.write_struck();
         }
         if !absent.is_empty() {
             std::thread::sleep(ABSENT_FOR);
         }
         for batch in absent.chunks(BATCH) {
-            let Some(fs) = fs.upgrade() else { return };
-            for number in fs.cache.adopt_cached(&invalidator, batch) {
-                fs.inodes.inherited().strike(number);
+            let Some(cache) = cache.upgrade() else { return };
+            for number in cache.adopt_cached(&invalidator, batch) {
+                cache.inodes.inherited().strike(number);
             }
-            fs.inodes.write_struck();
+            cache.inodes.write_struck();
         }
     })
 }

@@ -379,7 +379,7 @@ impl KernelCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::fuse::tests::quiet;
     use crate::scope::{Generation, Mode, Scope};
     use crate::store::Removal;
 

@@ -6,39 +6,45 @@
 
 use std::sync::Arc;
 
+use super::KernelCache;
 use super::invalidate::Invalidator;
 use crate::config::limits;
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::store::Event;
 use crate::sync::{Mutex, spawn};
+use crate::workers::Workers;
 use crate::workers::pool::Pool;
 
 /// Starts the thread that hands the store's events to the kernel.
-pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<()> {
-    let events = fs.store.subscribe();
-    let fs = Arc::downgrade(fs);
+pub(in crate::fuse) fn start(
+    cache: &Arc<KernelCache>,
+    workers: &Arc<Workers>,
+    invalidator: Invalidator,
+) -> Result<()> {
+    let events = cache.store.subscribe();
+    let cache = Arc::downgrade(cache);
+    let workers = Arc::downgrade(workers);
     // A removal may have millions of entries, and other tenants' events and removals must not wait for them.
     let (removals, invalidator) =
         (Pool::on_demand("fencefs-removed", limits::REMOVALS_AT_ONCE), Arc::new(Mutex::new(invalidator)));
     spawn("fencefs-events", move || {
         while let Ok(event) = events.recv() {
-            let Some(fs) = fs.upgrade() else { return };
+            let Some(cache) = cache.upgrade() else { return };
             match event {
                 Event::Gone { parent, name, node } => {
                     stall!("events.gone");
-                    fs.cache.listing_changed(parent);
-                    fs.cache.forget_entry(parent, name, node);
+                    cache.listing_changed(parent);
+                    cache.forget_entry(parent, name, node);
                 }
                 Event::Emptied { directories, known, forgotten } => {
                     let invalidator = Arc::clone(&invalidator);
                     removals.run(move || {
-                        fs.cache.forget_removed(&invalidator, &directories, known);
+                        cache.forget_removed(&invalidator, &directories, known);
                         drop(forgotten);
                     });
                 }
-                Event::Ages { parent, name, node } => fs.cache.forget_entry(parent, name, node),
-                Event::Opened => fs.workers.fences().change(),
+                Event::Ages { parent, name, node } => cache.forget_entry(parent, name, node),
+                Event::Opened => workers.upgrade().iter().for_each(|workers| workers.fences().change()),
             }
         }
     })

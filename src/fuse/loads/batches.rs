@@ -88,7 +88,7 @@ impl Fs {
 
     /// The value under a name. Fails while the name is being written, since what a caller sees then depends on who it is.
     fn published_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
-        self.unreserved(dir, name)?;
+        self.inodes.unreserved(dir, name)?;
         if !self.writes.at(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }

@@ -22,8 +22,8 @@ use rustix::net::{self, AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, S
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::Answer;
-use crate::fuse::virtual_files::VirtualIno;
 use crate::os::lending::{self, Users};
 use crate::os::{Handles, process};
 use crate::store::refused_loans::LoanRefusal;

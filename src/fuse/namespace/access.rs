@@ -30,7 +30,7 @@ pub(crate) struct NewMode {
 
 /// Owner, mode and ACLs of something new.
 pub(crate) struct NewOwner {
-    pub(super) owner: Owner,
+    pub(crate) owner: Owner,
     access: Option<Acl>,
     default: Option<Acl>,
     /// The set-group-id bit of the directory above.

@@ -113,7 +113,7 @@ impl Fs {
 
     /// What access(2) asks for root, who may do anything but run a file that nobody may run.
     pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
-        let Inode::Node(id) = self.inode(ino) else { return Ok(()) };
+        let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
         let attr = self.attr_of(id, who)?.attr;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
             return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));

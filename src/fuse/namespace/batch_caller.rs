@@ -12,8 +12,8 @@ use crate::store::NodeId;
 
 /// The caller of one ioctl on a tenant's `by-key`.
 pub(super) struct BatchCaller {
-    pub(super) who: Caller,
-    pub(super) credentials: Arc<Credentials>,
+    pub(crate) who: Caller,
+    pub(crate) credentials: Arc<Credentials>,
     tenant: Tenant,
     /// The last directory that the caller was allowed to search.
     entered: Cell<Option<NodeId>>,
@@ -21,7 +21,7 @@ pub(super) struct BatchCaller {
 
 impl BatchCaller {
     /// Reads the caller's credentials.
-    pub(super) fn new(who: Caller, tenant: Tenant) -> BatchCaller {
+    pub(crate) fn new(who: Caller, tenant: Tenant) -> BatchCaller {
         BatchCaller { who, credentials: Arc::new(who.credentials()), tenant, entered: Cell::new(None) }
     }
 }

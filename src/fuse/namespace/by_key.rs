@@ -54,8 +54,8 @@ use super::access::require;
 use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::{self, TimedAttr};
-use crate::fuse::virtual_files::VirtualIno;
 use crate::fuse::writes::EntryName;
 use crate::fuse::{Fs, Inode};
 use crate::key::Key;
@@ -82,7 +82,7 @@ fn no_name() -> Error {
 impl Fs {
     /// The entry that a change is about; [`Kind::NotPermitted`] where there is none to be changed.
     pub(crate) fn named(&self, who: Caller, name: &RequestName) -> Result<NamedEntry> {
-        Ok(match self.inode(name.parent) {
+        Ok(match self.inodes.inode(name.parent) {
             Inode::Virtual(v) if v.is_by_key() => {
                 NamedEntry { at: self.entry_by_key(who, v, &name.name, SEARCH | WRITE)?, by_key: true }
             }
@@ -93,7 +93,7 @@ impl Fs {
     /// The entry of a change that `by-key` does not offer.
     pub(crate) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
         let dir = self.inodes.node(*parent)?;
-        self.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
+        self.inodes.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
     }
 
     /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
@@ -163,7 +163,7 @@ impl Fs {
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
         // The time of its last change is always now, so that the kernel never believes a listing that it kept.
-        reply::current(self.virtual_ino(v), FileType::Directory, attr)
+        reply::current(self.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 
     /// The directory of the tenant's pathless keys.

@@ -57,7 +57,7 @@ impl Fs {
     /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
     /// on the pool then, since making or removing a tenant syncs.
     pub(in crate::fuse) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
-        let waits = dirs.iter().all(|dir| match self.inode(*dir) {
+        let waits = dirs.iter().all(|dir| match self.inodes.inode(*dir) {
             Inode::Node(id) => id != ROOT,
             Inode::Virtual(v) => v.is_by_key(),
         });
@@ -68,7 +68,7 @@ impl Fs {
     pub(in crate::fuse) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
         let mut plan = self.plan_locked(locked);
         for RequestName { parent, name } in names {
-            let Inode::Node(dir) = self.inode(*parent) else { continue };
+            let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };
             // The rename of a directory counts what is in it.
             let is_slow = |id| {
                 self.store.is_large(id)

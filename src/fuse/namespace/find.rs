@@ -7,8 +7,8 @@ use crate::control::find_ioctl::FindBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::schedule::repeat;
-use crate::fuse::virtual_files::VirtualIno;
 use crate::os::access::READ;
 
 impl Fs {

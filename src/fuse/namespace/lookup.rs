@@ -8,6 +8,7 @@ use fuser::{FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
 use super::entry::RequestName;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
 use crate::fuse::open_files::retried_lookups::Held;
@@ -16,7 +17,7 @@ use crate::fuse::schedule::{Plan, send};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::ticket::Call;
 use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{CACHE_TTL, Fs, Inode, NO_CACHE, virtual_files};
+use crate::fuse::{CACHE_TTL, Fs, Inode, NO_CACHE};
 use crate::key::RecordKind;
 use crate::os::access::SEARCH;
 use crate::os::kernel::Feature;
@@ -26,9 +27,9 @@ impl Fs {
     /// LOOKUP.
     pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
         let RequestName { parent, name } = request;
-        match self.inode(parent) {
-            Inode::Node(dir) if self.reserves(dir, &name) => {
-                let attr = self.virtual_attr(virtual_files::VirtualIno::directory(self.scope_of(dir)));
+        match self.inodes.inode(parent) {
+            Inode::Node(dir) if self.inodes.reserves(dir, &name) => {
+                let attr = self.virtual_attr(VirtualIno::directory(self.inodes.scope_of(dir)));
                 reply.answer(Ok(TimedAttr::uncached(attr)));
             }
             Inode::Node(dir) => self.lookup_in(who, EntryName { dir, name }, CACHE_TTL, reply),
@@ -83,7 +84,7 @@ impl Fs {
     }
 
     /// What a thread finds under a name. A node is counted as referred to.
-    pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
+    pub(crate) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
         self.inodes.adopt_name(dir, name);
         let creating = self.writes.creating(dir, name);
         let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
@@ -199,7 +200,7 @@ impl Fs {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let id = match self.inode(ino) {
+        let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
             Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_attr(v)),
         };

@@ -97,7 +97,7 @@ impl Fs {
             let is_slow = matches!(reply, Listing::Plus(_))
                 || offset == 0
                 || fs.store.has_expiry()
-                || matches!(fs.inode(ino), Inode::Virtual(v) if v.is_by_key())
+                || matches!(fs.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
                 || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
             let lister = Arc::clone(fs);
             let list = move || lister.answer_listing(who, ino, offset, reply);
@@ -109,7 +109,7 @@ impl Fs {
     fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
         let mut page = Page { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
         let listed = self.list(who, ino, offset, &mut page);
-        let Inode::Node(dir) = self.inode(ino) else { return page.reply.send(listed) };
+        let Inode::Node(dir) = self.inodes.inode(ino) else { return page.reply.send(listed) };
         self.cache.continue_listing(dir, page.at, &page.entries);
         if !page.entries.is_empty() || self.cache.end_listing(dir, who.tid, page.at) {
             return page.reply.send(listed);
@@ -122,7 +122,7 @@ impl Fs {
 
     /// Adds a directory's entries behind `offset` until the reply is full.
     fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut Page) -> Result<()> {
-        let (dir, above, early) = match self.inode(ino) {
+        let (dir, above, early) = match self.inodes.inode(ino) {
             Inode::Node(id) => {
                 if offset == 0 {
                     self.cache.begin_listing(id, who.tid);
@@ -135,7 +135,7 @@ impl Fs {
                 self.store.note_listed(keys);
                 // No change of these keys is noted, so the kernel must keep no listing of them.
                 self.cache.spoil_listing(ino);
-                (keys, self.virtual_ino(v.above()), Vec::new())
+                (keys, self.inodes.virtual_ino(v.above()), Vec::new())
             }
             Inode::Virtual(v) => {
                 let mut rows = self.rows(v).into_iter().zip(1..).skip(offset as usize);

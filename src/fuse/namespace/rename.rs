@@ -89,7 +89,7 @@ impl Fs {
         let is_stale = [&from, &to]
             .iter()
             .any(|named| named.by_key || self.cache.is_stale(named.at.dir, &named.at.name));
-        let exchanged = matches!(self.inode(old.parent), Inode::Virtual(_)).then_some(old);
+        let exchanged = matches!(self.inodes.inode(old.parent), Inode::Virtual(_)).then_some(old);
         let moved = exchanged.into_iter().chain([new]).filter(|_| is_stale);
         Ok(moved
             .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.clone(), then: None })

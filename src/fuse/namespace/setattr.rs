@@ -61,7 +61,7 @@ impl Fs {
         if set.uid == Some(*os::lending::MAPPED_ID) {
             return reply.error(Errno::EINVAL);
         }
-        let id = match self.inode(ino) {
+        let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
             // `> control` truncates first; that means nothing to a stream.
             Inode::Virtual(v) if size.is_some() && v.is_control() => {

@@ -33,7 +33,7 @@ pub(super) enum Subject {
 
 impl Subject {
     /// Its file, unless the store must be asked for that.
-    pub(super) fn file(self) -> Option<Arc<File>> {
+    pub(crate) fn file(self) -> Option<Arc<File>> {
         match self {
             Subject::Staged(writing) => Some(Arc::clone(writing.file.ignoring_data())),
             Subject::Unlinked(file) => Some(file),
@@ -45,7 +45,7 @@ impl Subject {
     ///
     /// A publication replaces the attributes that are not marked as the writer's own. So none may run between
     /// the change and the mark.
-    pub(super) fn change_attribute<T>(
+    pub(crate) fn change_attribute<T>(
         &self,
         name: &str,
         change: impl FnOnce(&File) -> Result<T>,

@@ -104,7 +104,7 @@ impl Fs {
             Ok(v) => reply.data(&v),
             Err(e) => reply.error(errno(&e)),
         };
-        let Inode::Node(id) = self.inode(ino) else {
+        let Inode::Node(id) = self.inodes.inode(ino) else {
             return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(unset));
         };
         let name = name.map(Box::<[u8]>::from);

@@ -27,7 +27,7 @@ impl Activity {
     }
 
     /// Whether another tenant is active.
-    pub(super) fn has_neighbour(&self, tenant: u32, now: Instant) -> bool {
+    pub(crate) fn has_neighbour(&self, tenant: u32, now: Instant) -> bool {
         self.0.lock().iter().flatten().any(|it| it.tenant != tenant && now < it.at + ACTIVE_FOR)
     }
 }

@@ -15,26 +15,26 @@ pub(super) struct Member {
     pub(super) tenant: u32,
     pub(super) thread: u32,
     /// The handle's number, which rises with each open.
-    pub(super) handle: u64,
+    pub(crate) handle: u64,
 }
 
 /// A file leaves this table when it is read, read ahead or closed.
 #[derive(Default)]
-pub(super) struct UnreadFiles(Mutex<BTreeSet<Member>>);
+pub(crate) struct UnreadFiles(Mutex<BTreeSet<Member>>);
 
 tables!(UnreadFiles { 0 });
 
 impl UnreadFiles {
-    pub(super) fn add(&self, member: Member) {
+    pub(crate) fn add(&self, member: Member) {
         self.0.lock().insert(member);
     }
 
-    pub(super) fn remove(&self, member: Member) {
+    pub(crate) fn remove(&self, member: Member) {
         self.0.lock().remove(&member);
     }
 
     /// The first unread file that the same thread has opened after `member`.
-    pub(super) fn next_after(&self, member: Member) -> Option<Member> {
+    pub(crate) fn next_after(&self, member: Member) -> Option<Member> {
         let last = Member { handle: u64::MAX, ..member };
         self.0.lock().range((Bound::Excluded(member), Bound::Included(last))).next().copied()
     }

@@ -24,7 +24,7 @@ impl Fs {
         if fh.0 & NO_FLUSH_BIT != 0 {
             return reply.ok();
         }
-        let handle = match self.handle(fh) {
+        let handle = match self.opens.require_handle(fh) {
             Ok(handle) => handle,
             // What was written for an earlier daemon was not published, and its writer must know.
             Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use fuser::ReplyCreate;
 
-use super::handles::{OpenReply, OpenedFile, Opening};
+use super::handles::{OpenReply, Opening};
+use super::opened::OpenedFile;
 use super::overwrite::Value;
 use super::pending_write::Writes;
 use crate::error::{Error, Kind, Result};
@@ -40,7 +41,12 @@ impl Fs {
 
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the
     /// name has changed hands, the create is repeated.
-    fn create_in(self: &Arc<Self>, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
+    pub(crate) fn create_in(
+        self: &Arc<Self>,
+        op: Opening,
+        named: &NamedEntry,
+        mode: NewMode,
+    ) -> Result<OpenedFile> {
         let child = || self.store.child(named.at.dir, &named.at.name);
         let found = child();
         match self.try_create(op, named, mode) {
@@ -142,83 +148,5 @@ impl Fs {
             self.release_node(id, 1);
         }
         Ok(opened)
-    }
-}
-
-/// The kernel's part is played: it opens a new inode for a process that has not looked its name up.
-#[cfg(test)]
-mod tests {
-    use std::io::Write;
-
-    use super::*;
-    use crate::fuse::caller::Caller;
-    use crate::fuse::open_files::retried_lookups::tests::{open_inode, quiet};
-    use crate::fuse::open_files::table::OpenInode;
-    use crate::fuse::writes::ticket::Call;
-    use crate::os;
-
-    fn key() -> RequestName {
-        RequestName::new(fuser::INodeNo::ROOT, "key")
-    }
-
-    /// No threads of the system have these numbers, so nothing is found out about them.
-    const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
-    const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
-
-    fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
-        let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
-        let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
-        let made = fs.create_in(op, &fs.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
-        let made = Arc::clone(&made.unwrap().handle.open);
-        (&**made.file.awaited()).write_all(b"half").unwrap();
-        made
-    }
-
-    fn refusal(fs: &Arc<Fs>, made: &OpenInode, flags: i32) -> Option<Kind> {
-        open_inode(fs, STRANGER, made.node, flags).err().map(|e| e.kind())
-    }
-
-    fn misses(fs: &Arc<Fs>, name: &[u8]) {
-        assert!(fs.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
-    }
-
-    #[test]
-    fn who_is_led_to_anothers_new_value_is_sent_back() {
-        for flags in [libc::O_RDONLY, libc::O_RDWR, libc::O_WRONLY | libc::O_TRUNC] {
-            let (_dir, fs) = quiet();
-            let made = half_written(&fs);
-            assert_eq!(refusal(&fs, &made, flags), Some(Kind::Stale));
-            misses(&fs, b"key");
-            assert_eq!(os::stat(&**made.file.awaited()).unwrap().size_bytes, 4);
-        }
-    }
-
-    #[test]
-    fn a_reader_who_is_led_there_again_gets_a_miss() {
-        let (_dir, fs) = quiet();
-        let made = half_written(&fs);
-        assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
-        misses(&fs, b"key");
-        assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::NotFound));
-    }
-
-    #[test]
-    fn who_comes_back_without_a_path_opens_his_descriptor_again() {
-        let (_dir, fs) = quiet();
-        let made = half_written(&fs);
-        assert_eq!([(); 2].map(|()| refusal(&fs, &made, libc::O_RDONLY)), [Some(Kind::Stale), None]);
-    }
-
-    #[test]
-    fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
-        let (_dir, fs) = quiet();
-        fs.request_retry(
-            Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER },
-            crate::store::NOWHERE,
-        );
-        misses(&fs, b"another");
-        let made = half_written(&fs);
-        fs.unlink(MAKER, &key()).unwrap();
-        assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
     }
 }

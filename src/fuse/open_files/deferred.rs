@@ -76,7 +76,7 @@ impl Deferred {
 impl Fs {
     /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop; whether it did. The value's room is
     /// reserved now, so that the close reports a lack of it.
-    pub(super) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
+    pub(crate) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
         let may_defer = writing.state(Write::may_be_deferred)
             && self.is_alone_under_name(writing)
             && self.deferred.list.lock().entries.len() < MOST_DEFERRED
@@ -99,7 +99,7 @@ impl Fs {
     }
 
     /// Whether neither a key nor another staged value has a write's name.
-    fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
+    pub(crate) fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.place();
         self.writes.staged(at.dir, Some(&at.name)).len() == 1 && self.store.child(at.dir, &at.name).is_none()
     }
@@ -146,7 +146,7 @@ impl Fs {
     }
 
     /// Publishes those of `writes` that are deferred under their temporary names. Not for the event loop.
-    pub(super) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
+    pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
         for writing in writes {
             if writing.state(Write::is_deferred) {
                 self.publish_unasked(writing);

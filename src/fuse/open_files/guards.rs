@@ -20,7 +20,7 @@ pub(super) struct OpenRef<'a> {
 
 impl OpenRef<'_> {
     /// Passes the count to a handle, whose RELEASE returns it.
-    pub(super) fn keep(mut self) -> Arc<OpenInode> {
+    pub(crate) fn keep(mut self) -> Arc<OpenInode> {
         self.fs = None;
         Arc::clone(&self.open)
     }
@@ -60,7 +60,7 @@ impl Fs {
 
     /// Keeps an empty value from eviction until its inode's last close; whether it still has its key. The kernel does not tell
     /// which files are locked, so every empty value is treated as a lock file.
-    pub(super) fn hold(&self, open: &OpenInode) -> bool {
+    pub(crate) fn hold(&self, open: &OpenInode) -> bool {
         let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.store.hold(open.node);
         open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
         is_held

@@ -20,11 +20,12 @@
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use fuser::{FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen};
 
 use super::guards::OpenRef;
+use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
 use super::progress::Progress;
 use super::table::{Handle, OpenInode};
@@ -82,29 +83,6 @@ impl Opening<'_> {
     }
 }
 
-/// A file that was opened, for the kernel.
-pub(super) struct OpenedFile {
-    pub(super) attr: FileAttr,
-    pub(super) fh: FileHandle,
-    flags: FopenFlags,
-    /// How long the kernel may cache the entry of a CREATE. Usually not at all, since the caller decides whether a staged value is found.
-    pub(super) ttl: Duration,
-    pub(super) handle: Arc<Handle>,
-}
-
-impl OpenedFile {
-    /// The inode that it is open on.
-    pub(super) fn node(&self) -> NodeId {
-        self.handle.open.node
-    }
-
-    /// Marks an overwrite on its own inode as known to the kernel.
-    pub(super) fn claim(self) -> OpenedFile {
-        self.handle.writing.as_ref().map(|writing| writing.step(Event::Claimed));
-        self
-    }
-}
-
 /// What a new handle does.
 pub(super) enum Access {
     Read,
@@ -118,7 +96,7 @@ impl Fs {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
     fn back(&self, op: Opening, file: &File) -> Option<Backing> {
         let backing = match op.reply {
-            _ if !self.is_passthrough() => return None,
+            _ if !self.opens.is_passthrough() => return None,
             OpenReply::Open(r) => Backing::register(self.backings.get(), r, file),
             OpenReply::Create(r) => Backing::register(self.backings.get(), r, file),
             #[cfg(test)]
@@ -129,7 +107,7 @@ impl Fs {
             && !self.gate.is_closed()
         {
             log::warn!("kernel passthrough does not work here ({e}); the daemon copies the data from now on");
-            self.passthrough.store(false, Ordering::Relaxed);
+            self.opens.set_passthrough(false);
         }
         backing.ok()
     }
@@ -248,7 +226,8 @@ impl Fs {
     fn cache_flags(&self, handle: &Handle, flags: Flags, size_bytes: u64) -> FopenFlags {
         let open = &handle.open;
         // The kernel's cache does not see what passes it by at other times.
-        let is_passed_by = || self.is_passthrough() && open.span.is_none() || !self.store.is_named(open.node);
+        let is_passed_by =
+            || self.opens.is_passthrough() && open.span.is_none() || !self.store.is_named(open.node);
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,

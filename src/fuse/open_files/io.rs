@@ -66,10 +66,6 @@ impl Content {
 }
 
 impl Fs {
-    pub(super) fn handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
-        self.opens.handle(fh.0).ok_or_else(|| self.opens.missing(fh.0))
-    }
-
     /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
     fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
@@ -83,7 +79,7 @@ impl Fs {
     }
 
     /// The content of a handle, for a use of `range`.
-    fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
+    pub(crate) fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
         let own = handle.file.to_read(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
         let moved = if span.is_some() { self.moved(&handle.open)? } else { None };
@@ -107,7 +103,7 @@ impl Fs {
     }
 
     /// READ through the page cache of the store's filesystem.
-    pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
+    pub(crate) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
         let pages = &handle.open.uses.cached_pages;
         let tracked =
             fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
@@ -152,7 +148,7 @@ impl Fs {
 
     /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
     /// because the reply to another process's create resets the length. If this calls `answer_early`, an error only fails the value.
-    pub(super) fn write(
+    pub(crate) fn write(
         &self,
         request: WriteRequest,
         data: &[u8],
@@ -160,7 +156,7 @@ impl Fs {
         answer_early: impl FnOnce(),
     ) -> Result<u32> {
         let WriteRequest { who, fh, offset, .. } = request;
-        let handle = self.handle(fh)?;
+        let handle = self.opens.require_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.admitted()?;
         self.opens.activity.note(handle.open.home.number, Instant::now());
@@ -232,7 +228,7 @@ impl Fs {
 
     /// A handle whose writes are kept: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its published value has outgrown the quota.
     pub(super) fn kept_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
-        let handle = self.handle(fh)?;
+        let handle = self.opens.require_handle(fh)?;
         handle.admitted().and_then(|()| self.keeps_edit(&handle)).map(|()| handle)
     }
 
@@ -265,7 +261,7 @@ impl Fs {
             _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
         };
         let offset = u64::try_from(offset).map_err(|_| outside())?;
-        let Content { file, span } = self.content(&*self.handle(fh)?, &WHOLE)?;
+        let Content { file, span } = self.content(&*self.opens.require_handle(fh)?, &WHOLE)?;
         match span {
             None => os::seek_hole(&*file, what, offset),
             // All data, whatever the file around it.
@@ -276,7 +272,7 @@ impl Fs {
 
     /// COPY_FILE_RANGE between two open files of the mount.
     pub(in crate::fuse) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
-        let (source, target) = (self.handle(from.fh)?, self.handle(to.fh)?);
+        let (source, target) = (self.opens.require_handle(from.fh)?, self.opens.require_handle(to.fh)?);
         let file = target.file_to_change()?;
         target.admitted()?;
         let content = self.content(&source, &WHOLE)?;

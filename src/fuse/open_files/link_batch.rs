@@ -73,7 +73,7 @@ impl Fs {
     }
 
     fn begin_linking(&self, who: Caller, fh: FileHandle, argument: &[u8]) -> Result<Linking> {
-        let through = self.handle(fh)?.open.writing.clone();
+        let through = self.opens.require_handle(fh)?.open.writing.clone();
         let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
         let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
         let (through, origin) = through.zip(origin).ok_or_else(not_unnamed)?;
@@ -140,7 +140,7 @@ impl Fs {
         if name.len() > call.longest_name {
             return Err(Error::new(Kind::NameTooLong, "the kernel passes on no name of that length"));
         }
-        self.unreserved(call.dir, name)?;
+        self.inodes.unreserved(call.dir, name)?;
         Ok(writing)
     }
 }

@@ -39,7 +39,7 @@ struct Page {
 }
 
 /// Pages that the kernel may have cached while their file was written, with a copy of each that an uncached write has changed since.
-pub(super) struct MappedPages {
+pub(crate) struct MappedPages {
     pages: Mutex<LruCache<Page, Option<Vec<u8>>>>,
     inodes: AtomicU64,
 }
@@ -68,7 +68,7 @@ fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
 
 impl MappedPages {
     /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
-    pub(super) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize, data: Option<&[u8]>) {
+    pub(crate) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize, data: Option<&[u8]>) {
         let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
         let (mut known, mut copies) = (self.pages.lock(), data.map(|data| data.chunks(page_size())));
         let padded = |bytes: &[u8]| [bytes, &vec![0; page_size() - bytes.len()]].concat();
@@ -78,7 +78,7 @@ impl MappedPages {
     }
 
     /// Records a WRITE that is about to happen; the bytes to write for it.
-    pub(super) fn merge<'a>(
+    pub(crate) fn merge<'a>(
         &self,
         tracked: Tracked,
         file: &File,

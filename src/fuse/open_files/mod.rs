@@ -1,9 +1,9 @@
 //! Open files: from an open or a create through reading and writing to the close that publishes.
 
-pub(super) mod activity;
+mod activity;
 mod batch;
 mod close;
-pub(super) mod create;
+mod create;
 pub(super) mod cut_off;
 pub(super) mod deferred;
 mod ending;
@@ -13,6 +13,7 @@ mod io;
 mod link_batch;
 pub(super) mod mapped_pages;
 mod open;
+mod opened;
 mod overwrite;
 mod parts;
 mod pending_close;
@@ -26,7 +27,9 @@ mod scanner;
 mod stale_retry;
 mod sync;
 pub(super) mod table;
+#[cfg(test)]
+mod tests;
 mod transfer;
 mod unnamed;
-pub(super) mod value_file;
+mod value_file;
 mod write_behind;

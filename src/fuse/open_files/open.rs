@@ -26,7 +26,8 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileAttr, INodeNo, ReplyOpen};
 
-use super::handles::{Access, OpenReply, OpenedFile, Opening};
+use super::handles::{Access, OpenReply, Opening};
+use super::opened::OpenedFile;
 use super::pending_write::{PendingWrite, Writes};
 use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
@@ -58,7 +59,7 @@ fn miss<T>(why: &'static str) -> Result<T> {
 impl Fs {
     /// OPEN.
     pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
-        let id = match self.inode(ino) {
+        let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
             Inode::Virtual(v) => return self.open_virtual(who, v, flags.writes(), reply),
         };

@@ -79,7 +79,8 @@ use std::time::{Duration, Instant};
 
 use fuser::ReplyOpen;
 
-use super::handles::{Access, OpenedFile, Opening};
+use super::handles::{Access, Opening};
+use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
 use super::table::OpenInode;
 use crate::at_once::may_block;
@@ -156,7 +157,7 @@ impl Fs {
             is_cached: self
                 .opens
                 .node(id)
-                .map_or(!self.is_passthrough() || old.span.is_some(), |o| o.backing.is_none()),
+                .map_or(!self.opens.is_passthrough() || old.span.is_some(), |o| o.backing.is_none()),
             is_only_read: is_read && self.writes.overwrites(old.node, Write::is_staged).is_empty(),
             is_replaced: old.node != id,
             may_reopen,
@@ -240,7 +241,7 @@ impl Fs {
 
     /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
     /// of which each writes its own.
-    pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
+    pub(crate) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
         let (old, _open) = (Value::of(made.node, made.file.ignoring_data())?, self.enter_again(made)?);
         if made.backing.is_none() {
             self.cache.note_replaced(made.node);
@@ -284,7 +285,7 @@ impl Fs {
     }
 
     /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
-    fn place_of(&self, old: &Value) -> Result<EntryName> {
+    pub(crate) fn place_of(&self, old: &Value) -> Result<EntryName> {
         self.last_name(self.store.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
     }
 

@@ -35,27 +35,27 @@ pub(super) enum Stream {
 /// A stream, and the state of its value. Parts of an earlier state match no request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Reader {
-    pub(super) stream: Stream,
-    pub(super) tenant: u32,
-    pub(super) size_bytes: u64,
-    pub(super) ctime: Timespec,
-    pub(super) mtime: Timespec,
-    pub(super) was_edited: bool,
+    pub(crate) stream: Stream,
+    pub(crate) tenant: u32,
+    pub(crate) size_bytes: u64,
+    pub(crate) ctime: Timespec,
+    pub(crate) mtime: Timespec,
+    pub(crate) was_edited: bool,
 }
 
 /// How much a tenant may have in parts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Allowance {
     /// The tenant gets its share of this many parts.
-    pub(super) depth: usize,
-    pub(super) has_neighbour: bool,
+    pub(crate) depth: usize,
+    pub(crate) has_neighbour: bool,
 }
 
 pub(super) struct Part {
     /// Where the part is in its value.
-    pub(super) range: Range<u64>,
+    pub(crate) range: Range<u64>,
     /// Holds `None` if the read has failed.
-    pub(super) data: OnceLock<Option<AlignedBuffer>>,
+    pub(crate) data: OnceLock<Option<AlignedBuffer>>,
 }
 
 struct Entry {
@@ -68,15 +68,15 @@ struct Entry {
 
 /// What one request gets.
 #[derive(Default)]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     /// The parts that have the request's bytes, or none if there is no room for them.
-    pub(super) needed: Vec<Arc<Part>>,
+    pub(crate) needed: Vec<Arc<Part>>,
     /// New parts behind them, which other threads are to read.
-    pub(super) ahead: Vec<Arc<Part>>,
+    pub(crate) ahead: Vec<Arc<Part>>,
 }
 
 #[derive(Default)]
-pub(super) struct Parts(Mutex<Table>);
+pub(crate) struct Parts(Mutex<Table>);
 
 tables!(Parts { 0 });
 
@@ -93,7 +93,7 @@ pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
 
 impl Parts {
     /// Finds the parts for a request, which must lie within the value. It adds parts within the allowance.
-    pub(super) fn claim(
+    pub(crate) fn claim(
         &self,
         reader: Reader,
         request: &Range<u64>,
@@ -133,7 +133,7 @@ impl Parts {
     }
 
     /// Adds the parts of a whole value that has had no request yet. Returns `None` unless the allowance has room for all.
-    pub(super) fn claim_whole(
+    pub(crate) fn claim_whole(
         &self,
         reader: Reader,
         allowed: Allowance,
@@ -151,7 +151,7 @@ impl Parts {
         Some(table.0[first..].iter().map(|entry| Arc::clone(&entry.part)).collect())
     }
 
-    pub(super) fn has_any(&self, stream: Stream) -> bool {
+    pub(crate) fn has_any(&self, stream: Stream) -> bool {
         self.0.lock().0.iter().any(|entry| entry.reader.stream == stream)
     }
 

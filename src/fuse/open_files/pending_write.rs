@@ -37,8 +37,8 @@ pub(crate) struct PendingWrite {
     /// The tenant and epoch that admitted it.
     pub(crate) home: Arc<TenantEpoch>,
     /// A moment after its file was created.
-    pub(super) begun: Timespec,
-    pub(super) checksum: Option<Arc<StreamingChecksum>>,
+    pub(crate) begun: Timespec,
+    pub(crate) checksum: Option<Arc<StreamingChecksum>>,
     flushed_at: Mutex<Instant>,
     /// The list of unfinished puts no longer counts its writer.
     has_left_put: AtomicBool,
@@ -61,7 +61,7 @@ impl From<&Attr> for Content {
 
 impl Writes {
     /// Begins the write of a staged value.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         self: &Arc<Self>,
         staged: Staged,
         state: Write,
@@ -159,12 +159,12 @@ impl PendingWrite {
     }
 
     /// Waits until the file has all writes that were answered, or the value has failed.
-    pub(super) fn await_write(&self) {
+    pub(crate) fn await_write(&self) {
         self.file.awaited();
     }
 
     /// The attributes of its file; zeros where they cannot be read.
-    pub(super) fn attr(&self) -> Attr {
+    pub(crate) fn attr(&self) -> Attr {
         os::stat(&**self.file.awaited()).unwrap_or_default()
     }
 
@@ -177,7 +177,7 @@ impl PendingWrite {
         self.state(|write| write.is_opener(process))
     }
 
-    pub(super) fn descends_from_opener(&self, who: Caller) -> bool {
+    pub(crate) fn descends_from_opener(&self, who: Caller) -> bool {
         let ancestors = self.processes.ancestors(who);
         self.state(|write| write.openers.iter().any(|opener| ancestors.contains(&opener.pid)))
     }
@@ -220,43 +220,43 @@ impl PendingWrite {
     }
 
     /// Whether any opener is running rather than exiting; `None` if /proc has none of them.
-    pub(super) fn does_opener_run(&self) -> Option<bool> {
+    pub(crate) fn does_opener_run(&self) -> Option<bool> {
         let openers = self.state(|write| write.openers.clone());
         openers.iter().filter_map(|opener| process::is_running(opener.pid)).max()
     }
 
     /// Whether it is a journal whose openers are all exiting. Their locks may be released before their closes, and the next holder
     /// looks for the journal.
-    pub(super) fn is_journal_of_exiting_openers(&self) -> bool {
+    pub(crate) fn is_journal_of_exiting_openers(&self) -> bool {
         self.state(|write| write.intent == Intent::Journal && write.is_staged())
             && self.does_opener_run() == Some(false)
     }
 
     /// Whether a last close that decides the value may be on its way.
-    pub(super) fn may_be_closing(&self) -> bool {
+    pub(crate) fn may_be_closing(&self) -> bool {
         self.state(|write| {
             write.is_deferred() || write.is_staged() && write.last_close != LastClose::NotInSight
         }) || self.is_journal_of_exiting_openers()
     }
 
     /// Whether the last close is deciding the value.
-    pub(super) fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.state(|write| write.is_staged() && write.last_close == LastClose::Running)
     }
 
     /// Marks the first `flushes` FLUSH requests as not final, if no RELEASE came within [`CLOSE_TAKES`].
-    pub(super) fn note_still_open(&self, flushes: u32) {
+    pub(crate) fn note_still_open(&self, flushes: u32) {
         if self.flushed_at.lock().elapsed() > CLOSE_TAKES {
             self.step(Event::StillOpen { flushes });
         }
     }
 
-    pub(super) fn watch_exit(&self, opener: Process) {
+    pub(crate) fn watch_exit(&self, opener: Process) {
         self.opener_exit.get_or_init(|| ExitWatch::of(opener));
     }
 
     /// Takes a handle away at its RELEASE. `attr` is that of the file while it is staged.
-    pub(super) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
+    pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
         let content = attr.map(Content::from).unwrap_or_default();
@@ -264,12 +264,12 @@ impl PendingWrite {
     }
 
     /// Takes away a handle that the kernel has never heard of.
-    pub(super) fn undo_open(&self, opened_by: u32) -> Action {
+    pub(crate) fn undo_open(&self, opened_by: u32) -> Action {
         self.step(Event::Released(Release { opened_by, is_opener_killed: Some(false), ..Release::default() }))
     }
 
     /// Applies a rule to the caller's open.
-    pub(super) fn decide(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
+    pub(crate) fn decide(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
         let process = self.processes.of(who);
         let opens = [false, true].map(|is_empty| OpenFacts { flags, process, thread: who.tid, is_empty });
         let [with_data, when_empty] = self.state(|write| opens.map(|open| rule(write, open)));
@@ -278,12 +278,12 @@ impl PendingWrite {
 
     /// Adds a handle if the open is another thread's O_TRUNC that shares the value; whether it did. Nothing is truncated: what the
     /// other threads write from now on comes after this open.
-    pub(super) fn share(&self, who: Caller, flags: Flags) -> bool {
+    pub(crate) fn share(&self, who: Caller, flags: Flags) -> bool {
         self.decide(rules::shares, who, flags) && self.step(Event::SharedWith(who.tid)) != Action::Refuse
     }
 
     /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
-    pub(super) fn join(&self, who: Caller, flags: Flags) -> Result<()> {
+    pub(crate) fn join(&self, who: Caller, flags: Flags) -> Result<()> {
         if self.share(who, flags) {
             return Ok(());
         }
@@ -304,12 +304,12 @@ impl PendingWrite {
     }
 
     /// Hashes bytes that are about to be written.
-    pub(super) fn hash_write(&self, offset: u64, bytes: &[u8]) {
+    pub(crate) fn hash_write(&self, offset: u64, bytes: &[u8]) {
         self.checksum.iter().for_each(|checksum| checksum.passed(offset, bytes));
     }
 
     /// The file changes other than by a complete write, so its checksum must be read back.
-    pub(super) fn invalidate_checksum(&self) {
+    pub(crate) fn invalidate_checksum(&self) {
         self.checksum.iter().for_each(|checksum| checksum.changed());
     }
 

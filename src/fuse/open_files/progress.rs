@@ -44,7 +44,7 @@ struct Run {
 }
 
 impl Progress {
-    pub(super) fn advance(&self, request: &Range<u64>, origin: Origin, now: Instant) -> Pattern {
+    pub(crate) fn advance(&self, request: &Range<u64>, origin: Origin, now: Instant) -> Pattern {
         let fills_cache = origin != Origin::Direct;
         let mut run = self.0.lock();
         if request.start == 0 {

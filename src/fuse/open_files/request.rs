@@ -25,12 +25,12 @@ pub(in crate::fuse) struct WriteRequest {
 }
 
 impl WriteRequest {
-    pub(super) fn has(&self, flag: i32) -> bool {
+    pub(crate) fn has(&self, flag: i32) -> bool {
         self.flags & flag == flag
     }
 
     /// Whether any of `length` bytes bypass the page cache.
-    pub(super) fn is_direct(&self, length: usize) -> bool {
+    pub(crate) fn is_direct(&self, length: usize) -> bool {
         self.has(libc::O_DIRECT) && !direct::whole_blocks(self.offset, length).is_empty()
     }
 }

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use fuser::FileHandle;
 use hashbrown::HashMap;
 
 use super::activity::Activity;
@@ -36,7 +37,7 @@ use crate::sync::Mutex;
 pub(crate) struct OpenInode {
     pub(crate) node: NodeId,
     /// As long as it is open, its space is not free.
-    pub(super) _kept_open: OpenGuard,
+    pub(crate) _kept_open: OpenGuard,
     /// The tenant and epoch that it was in when it was opened.
     pub(crate) home: Arc<TenantEpoch>,
     /// What the kernel's inode is backed by: the record, or the staged value that created the inode.
@@ -44,45 +45,45 @@ pub(crate) struct OpenInode {
     /// Where in `file` the value is, where that is not all of it: then the kernel never reads it by itself.
     pub(crate) span: Option<Span>,
     /// The record that the value was copied into since.
-    pub(super) moved: OnceLock<Arc<File>>,
-    pub(super) backing: Option<Backing>,
+    pub(crate) moved: OnceLock<Arc<File>>,
+    pub(crate) backing: Option<Backing>,
     /// The value that created this inode, if it was created while open.
     pub(crate) writing: Option<Arc<PendingWrite>>,
-    pub(super) uses: Uses,
+    pub(crate) uses: Uses,
 }
 
 /// How an inode is open.
 #[derive(Default)]
-pub(super) struct Uses {
+pub(crate) struct Uses {
     opens: AtomicU32,
     /// Handles that only read.
     readers: AtomicU32,
     /// Handles that edit in place.
-    pub(super) edits: AtomicU32,
+    pub(crate) edits: AtomicU32,
     /// The value has been changed in place since the inode was opened.
-    pub(super) was_edited: AtomicBool,
+    pub(crate) was_edited: AtomicBool,
     /// Its value was empty when it was opened, and is kept from eviction.
-    pub(super) is_held: AtomicBool,
-    pub(super) cached_pages: Mutex<Tracked>,
-    pub(super) cut: Cut,
+    pub(crate) is_held: AtomicBool,
+    pub(crate) cached_pages: Mutex<Tracked>,
+    pub(crate) cut: Cut,
     /// Follows the requests that fill the inode's cache.
-    pub(super) fills: Progress,
+    pub(crate) fills: Progress,
     /// Whether the record was missing from the page cache at the first of those.
-    pub(super) is_cold: OnceLock<bool>,
+    pub(crate) is_cold: OnceLock<bool>,
 }
 
 /// How far an inode's descriptors are cut off from a discarded value (`cut_off.rs`).
 #[derive(Default)]
-pub(super) struct Cut {
+pub(crate) struct Cut {
     /// The inode has had a handle that can read.
-    pub(super) is_readable: AtomicBool,
+    pub(crate) is_readable: AtomicBool,
     /// The value's state, once the write watch has discarded it.
-    pub(super) cause: OnceLock<Arc<StagedState>>,
-    pub(super) are_writes_refused: AtomicBool,
+    pub(crate) cause: OnceLock<Arc<StagedState>>,
+    pub(crate) are_writes_refused: AtomicBool,
     /// No read succeeds any more, so the file may be truncated.
-    pub(super) is_revoked: AtomicBool,
-    pub(super) is_under_way: AtomicBool,
-    pub(super) has_failed: AtomicBool,
+    pub(crate) is_revoked: AtomicBool,
+    pub(crate) is_under_way: AtomicBool,
+    pub(crate) has_failed: AtomicBool,
 }
 
 impl OpenInode {
@@ -116,7 +117,7 @@ impl OpenInode {
     }
 
     /// Whether it has more than one open.
-    pub(super) fn has_other_opens(&self) -> bool {
+    pub(crate) fn has_other_opens(&self) -> bool {
         self.uses.opens.load(Ordering::Relaxed) > 1
     }
 
@@ -126,25 +127,25 @@ impl OpenInode {
     }
 
     /// Whether the write that created it has not had its last close.
-    pub(super) fn is_being_created(&self) -> bool {
+    pub(crate) fn is_being_created(&self) -> bool {
         self.writing.as_ref().is_some_and(|w| w.state(|write| write.last_close != LastClose::Done))
     }
 }
 
 /// An open file.
 pub(crate) struct Handle {
-    pub(super) open: Arc<OpenInode>,
+    pub(crate) open: Arc<OpenInode>,
     /// What this handle reads and writes.
     pub(crate) file: ValueFile,
     /// The value that it writes.
     pub(crate) writing: Option<Arc<PendingWrite>>,
     /// The node that it edits in place.
-    pub(super) edits: Option<NodeId>,
-    pub(super) client: Client,
+    pub(crate) edits: Option<NodeId>,
+    pub(crate) client: Client,
     /// The thread that opened it.
-    pub(super) opened_by: u32,
+    pub(crate) opened_by: u32,
     /// Follows its reads with O_DIRECT.
-    pub(super) progress: Progress,
+    pub(crate) progress: Progress,
 }
 
 impl Handle {
@@ -153,7 +154,7 @@ impl Handle {
         self.written_node() != self.open.node
     }
 
-    pub(super) fn only_reads(&self) -> bool {
+    pub(crate) fn only_reads(&self) -> bool {
         self.writing.is_none() && self.edits.is_none()
     }
 
@@ -176,7 +177,7 @@ impl Handle {
     }
 
     /// Its place in the batch of the thread that opened it, if it has this number.
-    pub(super) fn in_batch(&self, number: u64) -> Member {
+    pub(crate) fn in_batch(&self, number: u64) -> Member {
         Member { tenant: self.open.home.number, thread: self.opened_by, handle: number }
     }
 
@@ -192,7 +193,7 @@ impl Handle {
     }
 
     /// The node whose published value it may change in place.
-    pub(super) fn edited(&self) -> Option<NodeId> {
+    pub(crate) fn edited(&self) -> Option<NodeId> {
         let is_published = |w: &PendingWrite| !w.is_staged() && w.integrity.is_published();
         self.edits.or_else(|| self.writing.as_ref().filter(|w| is_published(w)).map(|w| w.node))
     }
@@ -248,12 +249,14 @@ pub(crate) struct OpenFileTable {
     tables: Mutex<Tables>,
     incarnation: Incarnation,
     pub(crate) processes: Arc<Processes>,
-    pub(super) mapped: MappedPages,
-    pub(super) parts: Parts,
-    pub(super) unread: UnreadFiles,
+    pub(crate) mapped: MappedPages,
+    pub(crate) parts: Parts,
+    pub(crate) unread: UnreadFiles,
     /// The kernel reads 1 MiB for a fault in a map (`read_window.rs`).
     pub(in crate::fuse) has_wide_window: AtomicBool,
     pub(in crate::fuse) activity: Activity,
+    /// New opens may be passed through.
+    passthrough: AtomicBool,
 }
 
 tables!(OpenFileTable { tables, processes, mapped, parts, unread });
@@ -269,12 +272,26 @@ impl OpenFileTable {
         tables.clients.free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
     }
 
-    pub(super) fn client(&self, who: Caller) -> Client {
+    pub(crate) fn client(&self, who: Caller) -> Client {
         Client { process: self.processes.recent(who).pid, uid: self.processes.recent_user(who) }
     }
 
+    /// Whether the mount uses passthrough.
+    pub(crate) fn is_passthrough(&self) -> bool {
+        self.passthrough.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_passthrough(&self, is_used: bool) {
+        self.passthrough.store(is_used, Ordering::Relaxed);
+    }
+
+    /// The handle that a request names.
+    pub(crate) fn require_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
+        self.handle(fh.0).ok_or_else(|| self.missing(fh.0))
+    }
+
     /// Why there is no handle of this number.
-    pub(super) fn missing(&self, number: u64) -> Error {
+    fn missing(&self, number: u64) -> Error {
         match self.incarnation.unmark(number) {
             Some(_) => Error::new(Kind::Io(libc::EBADF), "no such open file"),
             None => of_an_earlier_daemon(),
@@ -287,7 +304,7 @@ impl OpenFileTable {
     }
 
     /// Counts one more open of a node: through the entry that is there, or else through `fresh`.
-    pub(super) fn enter(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Option<Arc<OpenInode>> {
+    pub(crate) fn enter(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Option<Arc<OpenInode>> {
         let mut tables = self.tables.lock();
         let open = Arc::clone(tables.nodes.get(&id).or(fresh)?);
         if open.uses.opens.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -297,7 +314,7 @@ impl OpenFileTable {
     }
 
     /// One open fewer; the last one lets the backing file go. Whether it was the last.
-    pub(super) fn leave(&self, open: &OpenInode) -> bool {
+    pub(crate) fn leave(&self, open: &OpenInode) -> bool {
         let mut tables = self.tables.lock();
         let was_last =
             open.uses.opens.fetch_sub(1, Ordering::Relaxed) == 1 && tables.nodes.remove(&open.node).is_some();
@@ -308,7 +325,7 @@ impl OpenFileTable {
         was_last
     }
 
-    pub(super) fn add_handle(&self, handle: &Arc<Handle>, needs_flush: bool) -> u64 {
+    pub(crate) fn add_handle(&self, handle: &Arc<Handle>, needs_flush: bool) -> u64 {
         let mut tables = self.tables.lock();
         tables.next_handle += 1;
         let number = self.incarnation.mark(tables.next_handle | if needs_flush { 0 } else { NO_FLUSH_BIT });
@@ -322,7 +339,7 @@ impl OpenFileTable {
         self.tables.lock().handles.get(&number).cloned()
     }
 
-    pub(super) fn take_handle(&self, number: u64) -> Option<Arc<Handle>> {
+    pub(crate) fn take_handle(&self, number: u64) -> Option<Arc<Handle>> {
         let mut tables = self.tables.lock();
         let handle = tables.handles.remove(&number)?;
         handle.open.uses.readers.fetch_sub(handle.only_reads().into(), Ordering::Relaxed);
@@ -336,7 +353,7 @@ impl OpenFileTable {
     }
 
     /// Every handle, by its number.
-    pub(super) fn handles(&self) -> HashMap<u64, Arc<Handle>> {
+    pub(crate) fn handles(&self) -> HashMap<u64, Arc<Handle>> {
         self.tables.lock().handles.clone()
     }
 
@@ -358,7 +375,7 @@ impl OpenFileTable {
     }
 
     /// The files that the kernel reads and writes by itself.
-    pub(super) fn with_passthrough(&self) -> Vec<OpenFile> {
+    pub(crate) fn with_passthrough(&self) -> Vec<OpenFile> {
         let described = |open: &Arc<OpenInode>| OpenFile {
             id: open.node,
             file: Arc::clone(open.file.ignoring_data()),

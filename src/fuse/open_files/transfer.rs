@@ -46,7 +46,7 @@ impl Fs {
         flags: Option<i32>,
         reply: ReplyData,
     ) {
-        let handle = match self.handle(from.fh) {
+        let handle = match self.opens.require_handle(from.fh) {
             Ok(handle) => handle,
             Err(e) => return reply.error(errno(&e)),
         };
@@ -116,12 +116,16 @@ impl Fs {
         reply: ReplyWrite,
     ) {
         // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
-        let needs_grant =
-            || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
+        let needs_grant = || {
+            self.opens
+                .require_handle(request.fh)
+                .is_ok_and(|handle| self.store.needs_grant(handle.written_node()))
+        };
         let needs_room = || self.store.capacity().may_refuse_write(data.len() as u64);
         // An edit in place that outgrows the quota evicts its own value, which may sync.
-        let may_sync =
-            || self.always_syncs() && self.handle(request.fh).is_ok_and(|it| it.edited().is_some());
+        let may_sync = || {
+            self.always_syncs() && self.opens.require_handle(request.fh).is_ok_and(|it| it.edited().is_some())
+        };
         let may_evict = || needs_grant() || needs_room() || may_sync();
         if !request.is_direct(data.len()) && !may_evict() && self.written_behind(request.fh).is_none() {
             return self.write_and_answer(request, data, false, reply);
@@ -144,7 +148,7 @@ impl Fs {
 
     /// The value that is being written through a handle.
     fn pending_write_of(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
-        self.handle(fh).ok()?.writing.clone()
+        self.opens.require_handle(fh).ok()?.writing.clone()
     }
 
     /// Notes that a write was not made: its value is not whole.

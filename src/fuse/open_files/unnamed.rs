@@ -29,7 +29,8 @@ use std::time::Duration;
 
 use fuser::{INodeNo, ReplyCreate, ReplyEntry};
 
-use super::handles::{OpenReply, OpenedFile, Opening};
+use super::handles::{OpenReply, Opening};
+use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
@@ -56,7 +57,7 @@ impl Fs {
         reply: ReplyCreate,
     ) {
         let (who, [dir, _], reply) = (locked.who, locked.dirs, OpenReply::Create(reply));
-        if !matches!(self.inode(dir), Inode::Node(id) if id != ROOT) {
+        if !matches!(self.inodes.inode(dir), Inode::Node(id) if id != ROOT) {
             // Programs fall back to a named file on this errno, and `by-key` takes one.
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }

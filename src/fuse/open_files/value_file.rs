@@ -54,12 +54,12 @@ impl ValueFile {
     }
 
     /// Another descriptor of the same value.
-    pub(super) fn reopened(&self, file: Arc<File>) -> ValueFile {
+    pub(crate) fn reopened(&self, file: Arc<File>) -> ValueFile {
         ValueFile { file, behind: self.behind.clone() }
     }
 
     /// Begins a write that will be answered early. Returns `None` if the file has such a write, or can have none.
-    pub(super) fn begin_answered_write(&self, written: Range<u64>) -> Option<AnsweredWrite<'_>> {
+    pub(crate) fn begin_answered_write(&self, written: Range<u64>) -> Option<AnsweredWrite<'_>> {
         let behind = self.behind.as_deref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
         let mut change = behind.change.lock();
@@ -87,7 +87,7 @@ impl ValueFile {
     }
 
     /// The file, for a read of `range`.
-    pub(super) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
+    pub(crate) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
         self.after(|change| !overlap(change, range).is_empty())
     }
 

@@ -35,7 +35,8 @@ impl Fs {
         if !is_full || !request.is_direct(length) || request.has(libc::O_DSYNC) {
             return None;
         }
-        let sees_all_uses = !self.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
+        let sees_all_uses =
+            !self.opens.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
         // A lack of room is reported by the write that meets it.
         let has_room = self.store.has_ample_room() && !self.store.capacity().has_filesystem_quota();
         if !sees_all_uses || !has_room || self.workers.is_busy_changing() {

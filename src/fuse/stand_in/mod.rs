@@ -55,7 +55,7 @@ impl StandIn {
 
 impl Fs {
     /// Returns the reply of a request that may be served. Any other request is held, or is answered through `fail`.
-    pub(super) fn screen<R: Send + 'static>(
+    pub(crate) fn screen<R: Send + 'static>(
         &self,
         who: Caller,
         asked: Asked<'_>,
@@ -67,7 +67,7 @@ impl Fs {
     }
 
     /// Notes the name of a CREATE. Its unlink need not wait, or the clean-up after each refused put would.
-    pub(super) fn note_created(&self, who: Caller, name: &RequestName) {
+    pub(crate) fn note_created(&self, who: Caller, name: &RequestName) {
         if let Some(stand_in) = &self.stand_in
             && let Ok(entry) = self.named(who, name)
         {
@@ -75,7 +75,7 @@ impl Fs {
         }
     }
 
-    fn enforce<R: Send + 'static>(
+    pub(crate) fn enforce<R: Send + 'static>(
         &self,
         verdict: Verdict,
         who: Caller,
@@ -90,7 +90,7 @@ impl Fs {
         None
     }
 
-    fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
+    pub(crate) fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
         let Some(stand_in) = &self.stand_in else { return Verdict::Serve };
         let subject = self.subject_in_stand_in(who, about);
         match (treatment(&self.store, asked, subject), subject, about) {
@@ -120,7 +120,7 @@ impl Fs {
 
     /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
     /// not run on an event loop.
-    pub(super) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
+    pub(crate) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
         self.refused_put(who, name).map_or(Ok(()), |at| self.store.supersede_name(at.dir, &at.name))
     }
 

@@ -32,7 +32,7 @@ impl Fs {
     }
 
     fn subject_of_inode(&self, ino: INodeNo) -> Subject {
-        let is_directory = match self.inode(ino) {
+        let is_directory = match self.inodes.inode(ino) {
             Inode::Node(id) => self.store.is_directory(id),
             Inode::Virtual(v) if v.is_by_key() => true,
             Inode::Virtual(v) if v.is_control() => return Subject::ControlFile,
@@ -63,8 +63,8 @@ impl Fs {
 
     /// The stand-in has all tenants and all of `.fencefs`, so only other names can be missing wrongly.
     fn may_name_key(&self, name: &RequestName) -> bool {
-        match self.inode(name.parent) {
-            Inode::Node(dir) => dir != ROOT && !self.reserves(dir, &name.name),
+        match self.inodes.inode(name.parent) {
+            Inode::Node(dir) => dir != ROOT && !self.inodes.reserves(dir, &name.name),
             Inode::Virtual(v) => v.is_by_key(),
         }
     }
@@ -79,7 +79,7 @@ impl Fs {
 
     fn tenant_at(&self, ino: INodeNo) -> Option<Tenant> {
         let ino = self.inodes.inherited().parent_of_missing(ino.0).map_or(ino, INodeNo);
-        match self.inode(ino) {
+        match self.inodes.inode(ino) {
             Inode::Node(ROOT) => None,
             Inode::Node(id) => Some(self.store.home_of(id).ok()?.tenant.clone()),
             Inode::Virtual(v) => self.tenant_of_scope(v).ok()?,

@@ -87,13 +87,13 @@ impl Gate {
         finish(true);
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.held.lock().get_or_insert_default();
         self.closed.store(true, Ordering::Release);
     }
 
     /// Serves what was held, and holds nothing more.
-    pub(super) fn open(&self) {
+    pub(crate) fn open(&self) {
         self.closed.store(false, Ordering::Release);
         let held = self.held.lock().take();
         for open in held.into_iter().flatten() {
@@ -102,7 +102,7 @@ impl Gate {
     }
 
     /// Serves the held requests that `is_chosen` accepts, by their thread and kind. The gate stays closed.
-    pub(super) fn admit(&self, is_chosen: impl Fn(u32, Waiter) -> bool) {
+    pub(crate) fn admit(&self, is_chosen: impl Fn(u32, Waiter) -> bool) {
         for open in self.take(|open| is_chosen(open.who.tid, open.waiter)) {
             (open.finish)(true);
         }
@@ -116,7 +116,7 @@ impl Gate {
     /// Leaves the held requests to the next daemon, and tells it which calls have used their retry. If the kernel
     /// `resends` the requests, they get no answer. Otherwise they are sent into its retry. No loop may read from the
     /// kernel any more.
-    pub(super) fn pass_on(&self, inodes: &Inodes, resends: bool) {
+    pub(crate) fn pass_on(&self, inodes: &Inodes, resends: bool) {
         for HeldOpen { who, waiter, finish } in self.take(|_| true) {
             if let Call::Open(flags) = who.call
                 && (!resends || waiter == Waiter::Retry)
@@ -142,13 +142,13 @@ impl Gate {
     }
 
     /// Returns whether so many loops rest within `wait`.
-    pub(super) fn wait_for_rest(&self, loops: usize, wait: Duration) -> bool {
+    pub(crate) fn wait_for_rest(&self, loops: usize, wait: Duration) -> bool {
         let mut resting = self.resting.lock();
         !self.changed.wait_while_for(&mut resting, |r| r.loops < loops, wait).timed_out()
     }
 
     /// Sends the resting loops back to work.
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         let mut resting = self.resting.lock();
         resting.loops = 0;
         resting.woken += 1;

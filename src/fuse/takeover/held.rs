@@ -44,7 +44,7 @@ impl HeldRequests {
     }
 
     /// Leaves the requests to the next daemon. A kernel that cannot send them again retries a path after ESTALE.
-    pub(super) fn pass_on(&self) {
+    pub(crate) fn pass_on(&self) {
         for held in self.0.lock().requests.drain(..) {
             if kernel::lacks(Feature::Resend) {
                 (held.fail)(Errno::ESTALE);

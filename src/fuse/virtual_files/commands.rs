@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use fuser::FileHandle;
 
-use super::VirtualIno;
 use super::streams::{Asker, Written};
 use crate::control::batch::Batch;
 use crate::control::permission::{Requester, Restrictions};
@@ -28,6 +27,7 @@ use crate::control::wait::RemovalWait;
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::os::calling_thread;
 
 /// The longest pause between two checks of a waiting write. A hand-over keeps its gate closed for longer.

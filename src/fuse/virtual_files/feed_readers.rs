@@ -12,7 +12,7 @@ use crate::os::access::Credentials;
 pub(super) struct Reader {
     pub(super) who: Credentials,
     /// Whose feed it is; `None` at the root.
-    pub(super) tenant: Option<Tenant>,
+    pub(crate) tenant: Option<Tenant>,
     pub(super) backlog: Backlog,
     /// It gets no more events, and end of file after its backlog.
     pub(super) has_ended: bool,

@@ -23,14 +23,14 @@ mod twins;
 use std::sync::Arc;
 
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, INodeNo, PollEvents, PollNotifier, ReplyData, ReplyEmpty,
-    ReplyOpen, ReplyPoll, ReplyWrite,
+    FileAttr, FileHandle, FileType, FopenFlags, PollEvents, PollNotifier, ReplyData, ReplyEmpty, ReplyOpen,
+    ReplyPoll, ReplyWrite,
 };
 use serde_json::{Map, Value};
 
 use super::Fs;
 use super::caller::Caller;
-use super::inodes::incarnation::VIRTUAL_BIT;
+use super::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
 use super::open_files::request::Position;
 use super::reply::{Answer, errno};
 use crate::control::batch::MOST_WAITING_BYTES;
@@ -41,88 +41,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
-use crate::store::NodeId;
 use streams::{Asker, Written};
-
-/// What a virtual inode is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum VirtualFile {
-    Directory = 0,
-    Control = 1,
-    Status = 2,
-    Metrics = 3,
-    Requests = 4,
-    ByKey = 5,
-    Fleet = 6,
-    Events = 7,
-    /// The listener of a channel (`loads/channels.rs`). Its scope only tells it from the others.
-    Socket = 8,
-}
-
-const NAMES: [(&[u8], VirtualFile); 7] = [
-    (b"control", VirtualFile::Control),
-    (b"status", VirtualFile::Status),
-    (b"metrics", VirtualFile::Metrics),
-    (b"requests", VirtualFile::Requests),
-    (b"fleet", VirtualFile::Fleet),
-    (b"events", VirtualFile::Events),
-    (b"by-key", VirtualFile::ByKey),
-];
-
-/// A virtual inode: what it is, and of which directory (by slot; 0 for the root of the mount).
-#[derive(Debug, Clone, Copy)]
-pub(super) struct VirtualIno {
-    what: VirtualFile,
-    scope: u32,
-    /// Which inode of a control file it is, below [`twins::TWINS`].
-    twin: u16,
-}
-
-impl VirtualIno {
-    pub(super) fn directory(scope: u32) -> Self {
-        VirtualIno { what: VirtualFile::Directory, scope, twin: 0 }
-    }
-
-    pub(super) fn socket(scope: u32) -> Self {
-        VirtualIno { what: VirtualFile::Socket, scope, twin: 0 }
-    }
-
-    /// The directory that it stands in.
-    pub(super) fn above(self) -> Self {
-        VirtualIno::directory(self.scope)
-    }
-
-    pub(super) fn from_number(number: u64) -> Self {
-        let mut files = NAMES.into_iter().map(|(_, what)| what).chain([VirtualFile::Socket]);
-        let what = files.find(|what| *what as u64 == number & 0xf).unwrap_or(VirtualFile::Directory);
-        let twin = (number >> 40 & 0xff) << 4 | number >> 4 & 0xf;
-        VirtualIno { what, scope: (number >> 8) as u32, twin: twin as u16 }
-    }
-
-    /// The number of the file, which its twins share.
-    pub(super) fn number(self) -> u64 {
-        VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
-    }
-
-    /// The number of this twin. It takes the free bits on both sides of the scope.
-    fn twin_number(self) -> u64 {
-        let twin = u64::from(self.twin);
-        self.number() | twin >> 4 << 40 | (twin & 0xf) << 4
-    }
-
-    pub(super) fn is_control(self) -> bool {
-        self.what == VirtualFile::Control
-    }
-
-    /// Whether the file reads or changes the ledger of removals.
-    pub(super) fn needs_ledger(self) -> bool {
-        matches!(self.what, VirtualFile::Control | VirtualFile::Requests | VirtualFile::Fleet)
-    }
-
-    pub(super) fn is_by_key(self) -> bool {
-        self.what == VirtualFile::ByKey
-    }
-}
 
 /// JSON objects, one a line.
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
@@ -144,12 +63,7 @@ fn no_such_file() -> Error {
 }
 
 impl Fs {
-    /// The scope number of a directory: 0 for the root of the mount.
-    pub(super) fn scope_of(&self, dir: NodeId) -> u32 {
-        if dir == self.inodes.top() { 0 } else { dir.slot() }
-    }
-
-    pub(super) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
+    pub(crate) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
         if v.scope == 0 {
             Ok(self.settings.tenant.clone())
         } else {
@@ -158,7 +72,7 @@ impl Fs {
     }
 
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
-    pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
+    pub(crate) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
         let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.node_in_slot(v.scope) };
         let above = dir.and_then(|d| self.store.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
@@ -167,7 +81,7 @@ impl Fs {
             VirtualFile::ByKey => return self.by_key_attr(v),
             VirtualFile::Socket => {
                 let attr = Attr { mode: 0o666, ..Attr::default() };
-                return super::reply::plain(self.virtual_ino(v), FileType::Socket, &attr);
+                return super::reply::plain(self.inodes.virtual_ino(v), FileType::Socket, &attr);
             }
             // At the root each command is judged by its user.
             VirtualFile::Control if is_root_scope => (FileType::RegularFile, 0o666),
@@ -192,21 +106,16 @@ impl Fs {
         let blocks = if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 };
         let Attr { uid, gid, .. } = above;
         let attr = Attr { mode, size_bytes: size_bytes as u64, blocks, uid, gid, ..Attr::default() };
-        super::reply::current(self.virtual_ino(v), kind, attr)
+        super::reply::current(self.inodes.virtual_ino(v), kind, attr)
     }
 
-    pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
+    pub(crate) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
         let found = self.rows(dir).into_iter().skip(2).find(|(row, _)| *row == name);
         let (_, mut file) = found.ok_or_else(no_such_file)?;
         if file.is_control() {
             file.twin = self.streams.twins.lock().look_up(who.tid, file.number());
         }
-        Ok(FileAttr { ino: self.twin_ino(file), ..self.virtual_attr(file) })
-    }
-
-    /// The number by which the kernel knows a virtual inode.
-    fn twin_ino(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.inodes.incarnation().mark(v.twin_number()))
+        Ok(FileAttr { ino: self.inodes.twin_ino(file), ..self.virtual_attr(file) })
     }
 
     /// by-key belongs to a tenant, the fleet to the whole mount.
@@ -219,7 +128,7 @@ impl Fs {
         }
     }
 
-    pub(super) fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
+    pub(crate) fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
         let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.above())];
         if dir.what == VirtualFile::Directory {
             let files = NAMES.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
@@ -228,7 +137,7 @@ impl Fs {
         rows
     }
 
-    pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool, reply: ReplyOpen) {
+    pub(crate) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool, reply: ReplyOpen) {
         let fs = Arc::clone(self);
         let open = move || match fs.open_stream(who, v, writes) {
             Ok(handle) if v.is_control() || v.what == VirtualFile::Events => {
@@ -272,14 +181,14 @@ impl Fs {
             self.streams.close(handle);
             return Err(Error::lost_key());
         }
-        self.cache.mark_not_empty(self.twin_ino(v));
+        self.cache.mark_not_empty(self.inodes.twin_ino(v));
         Ok(FileHandle(handle))
     }
 
     /// What the mount knows of itself; for a tenant, of what is that tenant's.
-    pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
+    pub(crate) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
-            passthrough: self.is_passthrough(),
+            passthrough: self.opens.is_passthrough(),
             unlinked_bytes: self.opens.unlinked_bytes(&self.store, tenant),
             tells_clients_apart: namespace::numbers_every_process(),
         }
@@ -290,7 +199,7 @@ impl Fs {
     }
 
     /// READ of a virtual file.
-    pub(super) fn read_virtual(
+    pub(crate) fn read_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -319,7 +228,7 @@ impl Fs {
     }
 
     /// POLL of a virtual file. An error of the line that this ends is in its reply.
-    pub(super) fn poll_virtual(
+    pub(crate) fn poll_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -337,7 +246,7 @@ impl Fs {
     }
 
     /// FLUSH of a virtual file.
-    pub(super) fn flush_virtual(
+    pub(crate) fn flush_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -358,7 +267,7 @@ impl Fs {
     }
 
     /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
-    pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
+    pub(crate) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
             let fs = Arc::clone(self);
@@ -386,7 +295,7 @@ impl Fs {
     }
 
     /// WRITE to a virtual file: commands.
-    pub(super) fn write_virtual(
+    pub(crate) fn write_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -422,7 +331,7 @@ impl Fs {
     }
 
     /// IOCTL of a control file. Returns the argument with the results.
-    pub(super) fn control_ioctl(
+    pub(crate) fn control_ioctl(
         &self,
         who: Caller,
         v: VirtualIno,
@@ -436,7 +345,7 @@ impl Fs {
     }
 
     /// Who asks, through this control file.
-    fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
+    pub(crate) fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.tenant_of_scope(v)? })
     }

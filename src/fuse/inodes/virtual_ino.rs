@@ -1,0 +1,127 @@
+//! The inode numbers of `.fencefs` and its files, and the directories in which that name is reserved.
+
+use fuser::INodeNo;
+
+use super::Inodes;
+use super::incarnation::VIRTUAL_BIT;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
+use crate::key::RESERVED;
+use crate::store::NodeId;
+
+/// What a virtual inode is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VirtualFile {
+    Directory = 0,
+    Control = 1,
+    Status = 2,
+    Metrics = 3,
+    Requests = 4,
+    ByKey = 5,
+    Fleet = 6,
+    Events = 7,
+    /// The listener of a channel (`loads/channels.rs`). Its scope only tells it from the others.
+    Socket = 8,
+}
+
+pub(crate) const NAMES: [(&[u8], VirtualFile); 7] = [
+    (b"control", VirtualFile::Control),
+    (b"status", VirtualFile::Status),
+    (b"metrics", VirtualFile::Metrics),
+    (b"requests", VirtualFile::Requests),
+    (b"fleet", VirtualFile::Fleet),
+    (b"events", VirtualFile::Events),
+    (b"by-key", VirtualFile::ByKey),
+];
+
+/// A virtual inode: what it is, and of which directory (by slot; 0 for the root of the mount).
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct VirtualIno {
+    pub(crate) what: VirtualFile,
+    pub(crate) scope: u32,
+    /// Which inode of a control file it is, below `TWINS` (`virtual_files/twins.rs`).
+    pub(crate) twin: u16,
+}
+
+impl VirtualIno {
+    pub(crate) fn directory(scope: u32) -> Self {
+        VirtualIno { what: VirtualFile::Directory, scope, twin: 0 }
+    }
+
+    pub(crate) fn socket(scope: u32) -> Self {
+        VirtualIno { what: VirtualFile::Socket, scope, twin: 0 }
+    }
+
+    /// The directory that it stands in.
+    pub(crate) fn above(self) -> Self {
+        VirtualIno::directory(self.scope)
+    }
+
+    pub(crate) fn from_number(number: u64) -> Self {
+        let mut files = NAMES.into_iter().map(|(_, what)| what).chain([VirtualFile::Socket]);
+        let what = files.find(|what| *what as u64 == number & 0xf).unwrap_or(VirtualFile::Directory);
+        let twin = (number >> 40 & 0xff) << 4 | number >> 4 & 0xf;
+        VirtualIno { what, scope: (number >> 8) as u32, twin: twin as u16 }
+    }
+
+    /// The number of the file, which its twins share.
+    pub(crate) fn number(self) -> u64 {
+        VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
+    }
+
+    /// The number of this twin. It takes the free bits on both sides of the scope.
+    fn twin_number(self) -> u64 {
+        let twin = u64::from(self.twin);
+        self.number() | twin >> 4 << 40 | (twin & 0xf) << 4
+    }
+
+    pub(crate) fn is_control(self) -> bool {
+        self.what == VirtualFile::Control
+    }
+
+    /// Whether the file reads or changes the ledger of removals.
+    pub(crate) fn needs_ledger(self) -> bool {
+        matches!(self.what, VirtualFile::Control | VirtualFile::Requests | VirtualFile::Fleet)
+    }
+
+    pub(crate) fn is_by_key(self) -> bool {
+        self.what == VirtualFile::ByKey
+    }
+}
+
+impl Inodes {
+    pub(crate) fn inode(&self, ino: INodeNo) -> Inode {
+        match self.virtual_number(ino) {
+            Some(number) => Inode::Virtual(VirtualIno::from_number(number)),
+            None => Inode::Node(self.node_or_nowhere(ino)),
+        }
+    }
+
+    pub(crate) fn virtual_ino(&self, v: VirtualIno) -> INodeNo {
+        INodeNo(self.incarnation().mark(v.number()))
+    }
+
+    /// The number by which the kernel knows a virtual inode.
+    pub(crate) fn twin_ino(&self, v: VirtualIno) -> INodeNo {
+        INodeNo(self.incarnation().mark(v.twin_number()))
+    }
+
+    /// The scope number of a directory: 0 for the root of the mount.
+    pub(crate) fn scope_of(&self, dir: NodeId) -> u32 {
+        if dir == self.top() { 0 } else { dir.slot() }
+    }
+
+    /// Whether `.fencefs` is the reserved name in this directory.
+    pub(crate) fn reserves(&self, parent: NodeId, name: &[u8]) -> bool {
+        name == RESERVED && (parent == self.top() || self.store.is_tenant_dir(parent))
+    }
+
+    /// Refuses changes of the reserved name.
+    pub(crate) fn unreserved(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        if self.reserves(parent, name) {
+            Err(Error::new(Kind::NotPermitted, "the name .fencefs is reserved here"))
+        } else {
+            Ok(())
+        }
+    }
+}

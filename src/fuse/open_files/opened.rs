@@ -1,0 +1,33 @@
+//! A file that was opened, until the kernel has the answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fuser::{FileAttr, FileHandle, FopenFlags};
+
+use super::table::Handle;
+use crate::fuse::writes::state::Event;
+use crate::store::NodeId;
+
+/// A file that was opened, for the kernel.
+pub(super) struct OpenedFile {
+    pub(crate) attr: FileAttr,
+    pub(crate) fh: FileHandle,
+    pub(crate) flags: FopenFlags,
+    /// How long the kernel may cache the entry of a CREATE. Usually not at all, since the caller decides whether a staged value is found.
+    pub(crate) ttl: Duration,
+    pub(crate) handle: Arc<Handle>,
+}
+
+impl OpenedFile {
+    /// The inode that it is open on.
+    pub(crate) fn node(&self) -> NodeId {
+        self.handle.open.node
+    }
+
+    /// Marks an overwrite on its own inode as known to the kernel.
+    pub(crate) fn claim(self) -> OpenedFile {
+        self.handle.writing.as_ref().map(|writing| writing.step(Event::Claimed));
+        self
+    }
+}

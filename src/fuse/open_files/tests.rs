@@ -1,0 +1,217 @@
+//! Opens without a kernel, whose part is played.
+
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use shuttle::thread;
+
+use super::handles::{OpenReply, Opening};
+use super::opened::OpenedFile;
+use super::table::OpenInode;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::caller::Caller;
+use crate::fuse::namespace::access::NewMode;
+use crate::fuse::namespace::entry::RequestName;
+use crate::fuse::schedule::repeat;
+use crate::fuse::tests::quiet;
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::ticket::Call;
+use crate::fuse::{Fs, Inode};
+use crate::key::RecordKind;
+use crate::os::{self, RenameHow};
+use crate::store::{self, NodeId, Owner};
+use crate::sync::scheduled::{explore, find};
+
+// Opens beside replacements, in the orders that a scheduler chooses. The kernel's part is played: it looks a path up and opens what it
+// was led to, and does both once more where that was ESTALE.
+
+const OWNER: Owner = Owner { mode: 0o644, uid: 0, gid: 0 };
+/// No thread of the system has this number, so nothing is found out about it.
+const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
+
+/// Replaces the key, as an overwrite does or as a temporary file and its rename do.
+fn replace(fs: &Fs, value: u32, renames: bool) {
+    let name: &[u8] = if renames { b"temporary" } else { b"key" };
+    let mut staged = fs.store.stage(fs.inodes.top(), name, RecordKind::File, OWNER).unwrap();
+    (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
+    fs.store.publish(&mut staged, false).unwrap();
+    if renames {
+        fs.store.rename((fs.inodes.top(), name), (fs.inodes.top(), b"key"), RenameHow::Replace).unwrap();
+    }
+}
+
+/// One OPEN.
+fn open_inode(fs: &Arc<Fs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
+    let who = fs.arrive(who, Call::Open(Flags(flags)), id);
+    let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
+    fs.conclude_open(who, id, repeat(|| fs.open_looked_up(op, id)))
+}
+
+/// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
+fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
+    for _ in 0..2 {
+        let found = repeat(|| fs.resolve_retry(READER, fs.inodes.top(), b"key"))?;
+        assert!(!found.is_absent(), "a key that is always there was not found");
+        looked(fs);
+        let Inode::Node(id) = fs.inodes.inode(found.attr.ino) else { panic!("a value is no virtual file") };
+        let done = open_inode(fs, READER, id, flags);
+        fs.store.release(id, 1);
+        if !done.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
+            return done;
+        }
+    }
+    Err(Error::lost_key())
+}
+
+fn close(fs: &Fs, opened: &OpenedFile) {
+    let handle = fs.opens.take_handle(opened.fh.0).unwrap();
+    if let Some(id) = handle.edits {
+        fs.store.end_edit(id, handle.file.awaited()).unwrap();
+    }
+    if let Some(writing) = &handle.writing {
+        fs.discard(writing);
+    }
+    fs.leave(&handle.open);
+}
+
+/// Opens a key that another program replaces: each open gets a value, and none that had gone before.
+fn open_beside_replacements(fs: &Arc<Fs>, looked: fn(&Fs)) {
+    replace(fs, 0, false);
+    let newest = Arc::new(AtomicU32::new(0));
+    let (theirs, replaced) = (Arc::clone(fs), Arc::clone(&newest));
+    let writer = thread::spawn(move || {
+        for value in 1..=4 {
+            replace(&theirs, value, value % 2 == 0);
+            replaced.store(value, Ordering::SeqCst);
+        }
+    });
+    for flags in [libc::O_RDONLY, libc::O_RDWR] {
+        let before = newest.load(Ordering::SeqCst);
+        let opened = open(fs, flags, looked).expect("an open was sent away twice");
+        let mut value = [0; 4];
+        fs.opens.handle(opened.fh.0).unwrap().file.awaited().read_exact_at(&mut value, 0).unwrap();
+        assert!(u32::from_le_bytes(value) >= before, "{value:?} is older than {before}");
+        close(fs, &opened);
+    }
+    writer.join().unwrap();
+    assert!(fs.retries.is_empty(), "somebody is expected who was served");
+    assert_eq!(fs.store.check(), [""; 0]);
+}
+
+#[test]
+fn in_every_order_an_open_beside_replacements_is_served() {
+    let (_dir, fs) = quiet();
+    explore(200, move || open_beside_replacements(&fs, |_| ()));
+}
+
+/// Its reader has the page cache, which the kernel cuts or pads to the length that anybody is told.
+#[test]
+fn in_no_order_is_an_open_inode_told_its_successors_length() {
+    let (_dir, fs) = quiet();
+    explore(200, move || {
+        replace(&fs, 0, false);
+        let id = fs.store.child(fs.inodes.top(), b"key").unwrap();
+        fs.store.truncate(id, 2).unwrap();
+        fs.store.retain(id).unwrap();
+        let theirs = Arc::clone(&fs);
+        let asker =
+            thread::spawn(move || theirs.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().attr.size);
+        let opened = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
+        replace(&fs, 1, false);
+        assert_eq!(asker.join().unwrap(), 2);
+        close(&fs, &opened);
+        fs.store.release(id, 1);
+    });
+}
+
+/// The open has spent its retry on a key that was unlinked, and finds it created again.
+#[test]
+fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
+    let (_dir, fs) = quiet();
+    let (flags, writer) = (libc::O_WRONLY | libc::O_TRUNC, Caller::new(0, 0, READER.tid - 1));
+    replace(&fs, 0, false);
+    let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
+    let overwrite = || {
+        fs.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
+        fs.resolve_retry(writer, fs.inodes.top(), b"key").unwrap();
+        open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
+    };
+    assert_eq!(overwrite(), Some(libc::EBUSY));
+    close(&fs, &reader);
+    assert_eq!(overwrite(), None);
+}
+
+/// What the second look-up has led to is not kept.
+#[test]
+fn an_open_that_is_overtaken_again_and_again_is_found() {
+    let (_dir, fs) = quiet();
+    let forgets = |fs: &Fs| fs.retries.forget_held();
+    let found = find(200, move || open_beside_replacements(&fs, forgets));
+    assert!(found.contains("sent away twice"), "{found}");
+}
+
+// The kernel's part is played: it opens a new inode for a process that has not looked its name up.
+
+fn key() -> RequestName {
+    RequestName::new(fuser::INodeNo::ROOT, "key")
+}
+
+/// No threads of the system have these numbers, so nothing is found out about them.
+const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
+const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
+
+fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
+    let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
+    let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
+    let made = fs.create_in(op, &fs.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
+    let made = Arc::clone(&made.unwrap().handle.open);
+    (&**made.file.awaited()).write_all(b"half").unwrap();
+    made
+}
+
+fn refusal(fs: &Arc<Fs>, made: &OpenInode, flags: i32) -> Option<Kind> {
+    open_inode(fs, STRANGER, made.node, flags).err().map(|e| e.kind())
+}
+
+fn misses(fs: &Arc<Fs>, name: &[u8]) {
+    assert!(fs.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
+}
+
+#[test]
+fn who_is_led_to_anothers_new_value_is_sent_back() {
+    for flags in [libc::O_RDONLY, libc::O_RDWR, libc::O_WRONLY | libc::O_TRUNC] {
+        let (_dir, fs) = quiet();
+        let made = half_written(&fs);
+        assert_eq!(refusal(&fs, &made, flags), Some(Kind::Stale));
+        misses(&fs, b"key");
+        assert_eq!(os::stat(&**made.file.awaited()).unwrap().size_bytes, 4);
+    }
+}
+
+#[test]
+fn a_reader_who_is_led_there_again_gets_a_miss() {
+    let (_dir, fs) = quiet();
+    let made = half_written(&fs);
+    assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
+    misses(&fs, b"key");
+    assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::NotFound));
+}
+
+#[test]
+fn who_comes_back_without_a_path_opens_his_descriptor_again() {
+    let (_dir, fs) = quiet();
+    let made = half_written(&fs);
+    assert_eq!([(); 2].map(|()| refusal(&fs, &made, libc::O_RDONLY)), [Some(Kind::Stale), None]);
+}
+
+#[test]
+fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
+    let (_dir, fs) = quiet();
+    fs.request_retry(Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER }, crate::store::NOWHERE);
+    misses(&fs, b"another");
+    let made = half_written(&fs);
+    fs.unlink(MAKER, &key()).unwrap();
+    assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
+}
