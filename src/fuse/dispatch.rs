@@ -196,11 +196,11 @@ impl Filesystem for Dispatcher {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
-        self.begin_untimed().forget(ino, n);
+        self.begin_untimed().lookups.forget(ino, n);
     }
 
     fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
-        self.begin_untimed().forget_all(nodes);
+        self.begin_untimed().lookups.forget_all(nodes);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {

@@ -7,7 +7,6 @@ mod at_rest;
 mod caller;
 mod dispatch;
 mod event_loops;
-mod forget;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod identify;
@@ -17,6 +16,7 @@ mod inodes;
 mod kernel_cache;
 mod loads;
 mod locked_dirs;
+mod lookup_counts;
 mod mount;
 mod namespace;
 mod open_files;
@@ -46,6 +46,7 @@ use inodes::virtual_ino::VirtualIno;
 use kernel_cache::KernelCache;
 use loads::channels::Channels;
 use locked_dirs::LockedDirs;
+use lookup_counts::LookupCounter;
 use open_files::cut_off::Aliases;
 use open_files::deferred::Deferred;
 use open_files::pending_write::Writes;
@@ -103,6 +104,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    lookups: Arc<LookupCounter>,
     held: Arc<HeldRequests>,
     locked: Arc<LockedDirs>,
     retries: Arc<Retries>,
@@ -121,7 +123,7 @@ tables!(Fs {
     added_loops, deferred, aliases, channels, streams, stand_in, backings, held, locked, retries, gate,
     writes, opens, workers, cache, inodes, store
 } except {
-    settings, removals
+    lookups, settings, removals
 });
 
 impl Fs {

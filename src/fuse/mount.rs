@@ -16,6 +16,7 @@ use super::kernel_cache::declared_tenants::TenantDeclarer;
 use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events};
 use super::locked_dirs::LockedDirs;
+use super::lookup_counts::LookupCounter;
 use super::open_files::cut_off;
 use super::open_files::pending_write::Writes;
 use super::open_files::retried_lookups::Retries;
@@ -194,6 +195,7 @@ impl Fs {
         let retries = Arc::new(Retries::default());
         let locked = Arc::new(LockedDirs::new());
         let held = Arc::new(HeldRequests::default());
+        let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
 
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
@@ -209,6 +211,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            lookups,
             held,
             locked,
             retries,

@@ -112,12 +112,12 @@ impl Fs {
     }
 
     fn staged_entry(&self, writing: &PendingWrite) -> Result<TimedAttr> {
-        self.with_lookup(writing.node, || self.written_attr(writing.node, writing))
+        self.lookups.with_lookup(writing.node, || self.written_attr(writing.node, writing))
     }
 
     /// The attributes of a node whose number the kernel is about to get. It is counted as referred to.
     pub(crate) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
-        let found = self.with_lookup(id, || self.attr_of(id, who))?;
+        let found = self.lookups.with_lookup(id, || self.attr_of(id, who))?;
         if found.attr.kind == FileType::Directory {
             self.inodes.note_directory(id);
         }
@@ -154,7 +154,7 @@ impl Fs {
             _ => return Ok(seen),
         };
         let node = (!seen.is_absent()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
-        let hold = |id| self.hold_found(who, id, kind).inspect_err(|_| self.release_node(id, 1));
+        let hold = |id| self.hold_found(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
         let held = node.map(hold).transpose()?.flatten();
         self.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, held);
         Ok(seen)

@@ -181,7 +181,7 @@ impl Fs {
             let is_full = reply.add(cookie, &shown, &attr, if by_key { NO_CACHE } else { ttl });
             if is_full {
                 // The kernel did not get it, and has no reference to give back.
-                self.release_node(self.inodes.node_or_nowhere(attr.ino), 1);
+                self.lookups.release_node(self.inodes.node_or_nowhere(attr.ino), 1);
             }
             is_full
         };
@@ -211,7 +211,8 @@ impl Fs {
     /// An entry that is there, but whose attributes cannot be read. The kernel lists one with an impossible length, keeps nothing of it,
     /// and gives the reference back (`parse_dirplusfile`). Inode number 0 would say the same, but older C libraries skip such entries.
     fn unreadable(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
-        self.with_lookup(node, || Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare })))
+        self.lookups
+            .with_lookup(node, || Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare })))
     }
 
     /// Notes that a directory is listed; the new files there that this caller sees. While there are any, the kernel keeps no listing.

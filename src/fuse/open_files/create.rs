@@ -53,7 +53,7 @@ impl Fs {
             Ok(opened) => {
                 self.cache.note_made(named.at.dir, &named.at.name);
                 let id = opened.node();
-                self.truncate_for_reader(op, opened.claim()).inspect_err(|_| self.release_node(id, 1))
+                self.truncate_for_reader(op, opened.claim()).inspect_err(|_| self.lookups.release_node(id, 1))
             }
             Err(e)
                 if e.needs_lookup()
@@ -90,7 +90,7 @@ impl Fs {
         // An overwrite on a shared inode is not open as its own node, and is joined through that inode.
         let own = Writes::joinable(who, flags, &written).map(|writing| writing.node);
         if let Some(open) = with(Verdict::Join).or(own).and_then(|id| self.opens.node(id)) {
-            return self.with_lookup(open.node, || self.join_staged(op, &open));
+            return self.lookups.with_lookup(open.node, || self.join_staged(op, &open));
         }
         // Only now: what could not be joined may have been published this very moment.
         if let Some(id) = self.store.child(at.dir, &at.name) {
@@ -98,7 +98,7 @@ impl Fs {
             return self.open_entry(op, id);
         }
         if let Some(made) = with(Verdict::StageOnInode).and_then(|id| self.opens.node(id)) {
-            return self.with_lookup(made.node, || self.stage_on_inode(op, &made));
+            return self.lookups.with_lookup(made.node, || self.stage_on_inode(op, &made));
         }
         let is_temporary = self.defers_temp_files()
             && written.is_empty()
@@ -143,9 +143,9 @@ impl Fs {
 
     /// Opens a key for a CREATE, whose answer also counts as a lookup of the inode that it names.
     fn open_entry(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        let opened = self.with_lookup(id, || self.open_node(op, id))?;
+        let opened = self.lookups.with_lookup(id, || self.open_node(op, id))?;
         if opened.node() != id {
-            self.release_node(id, 1);
+            self.lookups.release_node(id, 1);
         }
         Ok(opened)
     }

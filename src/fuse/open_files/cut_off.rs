@@ -214,7 +214,11 @@ impl Fs {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
             Ok(self.value_attr(id, os::stat(&**open.file.awaited())?, self.store.is_named(id)))
         };
-        Some(self.with_lookup(id, attr).map(|attr| (attr, Generation((means == Means::Revoke).into()))))
+        Some(
+            self.lookups
+                .with_lookup(id, attr)
+                .map(|attr| (attr, Generation((means == Means::Revoke).into()))),
+        )
     }
 
     /// The error for the next passthrough write of an inode, if that is to fail.

@@ -41,13 +41,6 @@ impl Drop for OpenRef<'_> {
 }
 
 impl Fs {
-    /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
-    pub(crate) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.store.retain(id)?;
-        self.inodes.note_inode(id);
-        answer().inspect_err(|_| self.release_node(id, 1))
-    }
-
     /// Counts an open of a node, through `fresh` unless it is open already.
     pub(super) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
         self.opens.enter(id, fresh).map(|open| OpenRef { fs: Some(self), open }).ok_or_else(Error::raced)

@@ -165,7 +165,7 @@ impl Fs {
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
-        let open = self.with_lookup(id, || self.open_ref(id, Some(&inode)))?;
+        let open = self.lookups.with_lookup(id, || self.open_ref(id, Some(&inode)))?;
         Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
     }
 

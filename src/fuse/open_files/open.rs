@@ -147,7 +147,7 @@ impl Fs {
         if who.arrival == Arrival::Found
             && let Some(reserved) = self.retries.take_reserved(who, id)
         {
-            self.release_node(id, 1);
+            self.lookups.release_node(id, 1);
             return Ok(reserved.claim());
         }
         let open = self.opens.node(id);
@@ -242,7 +242,7 @@ impl Fs {
     /// Joins another thread's overwrite on its own inode, ahead of the retry that leads there. The kernel allows no second retry, in
     /// case that value were written or published by then.
     fn reserve_share(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
-        self.with_lookup(writing.node, || {
+        self.lookups.with_lookup(writing.node, || {
             let open = self.open_ref(writing.node, None)?;
             let attr = self.open_attr(&open)?.attr;
             writing.share(op.who, op.flags).then_some(()).ok_or_else(Error::raced)?;

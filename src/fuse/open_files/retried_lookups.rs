@@ -201,7 +201,7 @@ impl Fs {
         let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) else {
             return;
         };
-        self.release_node(handle.open.node, 1);
+        self.lookups.release_node(handle.open.node, 1);
         let action = handle.writing.as_ref().map_or(Action::Nothing, |w| w.undo_open(handle.opened_by));
         match (action, self.me.upgrade()) {
             (Action::Nothing, _) => self.leave(&handle.open),

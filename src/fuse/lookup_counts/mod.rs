@@ -1,0 +1,83 @@
+//! `LookupCounter` counts the kernel's references to nodes.
+//! The counts are in the store's index.
+//! It calls no other room.
+//!
+//! The kernel gives its references back with FORGET.
+
+use std::sync::Arc;
+
+use fuser::{Forget, INodeNo};
+
+use crate::error::Result;
+use crate::fuse::Inode;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::incarnation::REST;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::takeover::gate::Gate;
+use crate::store::{NodeId, Store};
+use crate::workers::Workers;
+
+/// The largest BATCH_FORGET that an event loop handles itself. When the kernel drops its cache, one can have a million nodes.
+const FORGOTTEN_INLINE: usize = 4096;
+
+/// Takes a reference for each answer that names a node, and gives it back.
+pub(super) struct LookupCounter {
+    gate: Arc<Gate>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+impl LookupCounter {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        gate: &Arc<Gate>,
+    ) -> Arc<Self> {
+        Arc::new(LookupCounter {
+            gate: Arc::clone(gate),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+
+    /// FORGET.
+    pub(super) fn forget(&self, ino: INodeNo, n: u64) {
+        if ino.0 == REST {
+            return self.gate.rest();
+        }
+        if !self.inodes.inherited().is_pending(ino.0)
+            && let Inode::Node(id) = self.inodes.inode(ino)
+            && id != self.inodes.top()
+        {
+            self.release_node(id, n);
+        }
+    }
+
+    /// Gives back references to a node that the kernel had, or was about to get. With the last one, every table of the
+    /// mount loses its row for the node.
+    pub(super) fn release_node(&self, id: NodeId, references: u64) {
+        self.inodes.release(id, references);
+        self.cache.note_released(id);
+    }
+
+    pub(super) fn forget_all(self: &Arc<Self>, nodes: &[Forget]) {
+        let nodes: Vec<_> = nodes.iter().map(|node| (node.ino(), node.nlookup())).collect();
+        let is_short = nodes.len() <= FORGOTTEN_INLINE;
+        let counter = Arc::clone(self);
+        let forget = move || nodes.into_iter().for_each(|(ino, references)| counter.forget(ino, references));
+        if is_short { forget() } else { self.workers.run(forget) }
+    }
+
+    /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
+    pub(super) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.store.retain(id)?;
+        self.inodes.note_inode(id);
+        answer().inspect_err(|_| self.release_node(id, 1))
+    }
+}
