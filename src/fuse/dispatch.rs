@@ -575,7 +575,7 @@ impl Filesystem for Dispatcher {
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.begin(Operation::Other, ino);
         screen!(fs, req, reply, Asked::Statfs, About::Inode(ino));
-        fs.statfs(ino, reply);
+        fs.view.statfs(ino, reply);
     }
 
     fn setxattr(

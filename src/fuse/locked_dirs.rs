@@ -29,6 +29,7 @@ use fuser::{INodeNo, ReplyCreate};
 
 use super::Fs;
 use super::caller::Caller;
+use super::inodes::Inodes;
 use super::reply::errno;
 use super::schedule::{Finish, Plan, Run};
 use super::takeover::gate::Waiter;
@@ -125,6 +126,12 @@ impl LockedDirs {
         timed_out.retain(|_, until| Instant::now() < *until);
         timed_out.contains_key(&dir)
     }
+
+    /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
+    pub(super) fn expects_retry_in(&self, inodes: &Inodes, dir: NodeId) -> bool {
+        let is_sent = |retry: &Retry| retry.stage.is_sent() && retry.locked.dirs[0] == inodes.number(dir);
+        self.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
+    }
 }
 
 impl Fs {
@@ -206,13 +213,6 @@ impl Fs {
             self.cache.forget_attributes(dir);
         }
         Error::new(Kind::Stale, "the call waits without its directory's lock")
-    }
-
-    /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
-    pub(super) fn expects_retry_in(&self, dir: NodeId) -> bool {
-        let is_sent =
-            |retry: &Retry| retry.stage.is_sent() && retry.locked.dirs[0] == self.inodes.number(dir);
-        self.locked.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
     /// Runs a LOOKUP in `parent`, or a GETATTR. If it is the first request of a retry, it waits until the obstacle is gone.

@@ -19,6 +19,7 @@ mod locked_dirs;
 mod lookup_counts;
 mod mount;
 mod namespace;
+mod node_view;
 mod open_files;
 mod passthrough;
 mod read_window;
@@ -47,6 +48,7 @@ use kernel_cache::KernelCache;
 use loads::channels::Channels;
 use locked_dirs::LockedDirs;
 use lookup_counts::LookupCounter;
+use node_view::NodeView;
 use open_files::cut_off::Aliases;
 use open_files::deferred::Deferred;
 use open_files::pending_write::Writes;
@@ -104,6 +106,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
     held: Arc<HeldRequests>,
     locked: Arc<LockedDirs>,
@@ -123,7 +126,7 @@ tables!(Fs {
     added_loops, deferred, aliases, channels, streams, stand_in, backings, held, locked, retries, gate,
     writes, opens, workers, cache, inodes, store
 } except {
-    lookups, settings, removals
+    view, lookups, settings, removals
 });
 
 impl Fs {

@@ -17,6 +17,7 @@ use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events};
 use super::locked_dirs::LockedDirs;
 use super::lookup_counts::LookupCounter;
+use super::node_view::NodeView;
 use super::open_files::cut_off;
 use super::open_files::pending_write::Writes;
 use super::open_files::retried_lookups::Retries;
@@ -196,6 +197,8 @@ impl Fs {
         let locked = Arc::new(LockedDirs::new());
         let held = Arc::new(HeldRequests::default());
         let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
+        let view =
+            NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
 
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
@@ -211,6 +214,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            view,
             lookups,
             held,
             locked,

@@ -78,7 +78,7 @@ impl Fs {
     /// The directory of a request, if the caller may search it. The kernel has checked those above it.
     fn searched(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
         let (dir, credentials) = (self.inodes.node(ino)?, who.credentials());
-        let attr = self.store.home_of(dir).and_then(|_| self.attr_of(dir, who))?.attr;
+        let attr = self.store.home_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use fuser::{FileAttr, FileType};
 
-use super::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::{EntryName, Flags};
 use crate::os::access::{Credentials, Guard};
@@ -103,7 +103,7 @@ impl Fs {
     }
 
     fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
-        let file = if self.store.has_acls() { self.attributes(who, id)? } else { None };
+        let file = if self.store.has_acls() { self.view.attributes(who, id)? } else { None };
         file.map_or(Ok(None), |file| read_acl(&file, name))
     }
 
@@ -114,7 +114,7 @@ impl Fs {
 
     /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
     pub(super) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
-        if who.credentials().may_take(guard(&self.attr_of(dir, who)?.attr, None), owner) {
+        if who.credentials().may_take(guard(&self.view.attr_of(dir, who)?.attr, None), owner) {
             return Ok(());
         }
         Err(Error::new(Kind::NotPermitted, "the directory is sticky, and the file belongs to another user"))
@@ -128,7 +128,7 @@ impl Fs {
         staged: &[Arc<PendingWrite>],
     ) -> Result<()> {
         let Some(theirs) = staged.iter().find(|writing| !writing.is_opener(who)) else { return Ok(()) };
-        self.check_sticky(who, dir, self.written_attr(theirs.node, theirs)?.attr.uid)
+        self.check_sticky(who, dir, self.view.written_attr(theirs.node, theirs)?.attr.uid)
     }
 
     /// Refuses an open of a node's `value` that ext4 would refuse. The kernel has checked another value's permissions, or none.
@@ -145,7 +145,7 @@ impl Fs {
         attr: os::Attr,
         wants: u32,
     ) -> Result<()> {
-        let attr = self.value_attr(id, attr, true);
+        let attr = self.view.value_attr(id, attr, true);
         let acl = if self.store.has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
         require(who, wants, &attr, acl)
     }

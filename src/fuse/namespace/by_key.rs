@@ -123,7 +123,7 @@ impl Fs {
         }
         let credentials = who.credentials();
         while !self.store.is_tenant_dir(at) {
-            require(&credentials, wants, &self.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
+            require(&credentials, wants, &self.view.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
             (at, wants) = (self.store.parent(at)?, SEARCH);
         }
         Ok(())
@@ -158,7 +158,7 @@ impl Fs {
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_name)?;
-            self.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
+            self.view.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };

@@ -1,4 +1,4 @@
-//! The entries of a directory: making and removing them, and the room that is left for more.
+//! The entries of a directory: making and removing them.
 //!
 //! # Names and directories (docs/reference/files.md)
 //!
@@ -14,18 +14,8 @@
 //! `find -empty -delete` cannot unlink it first. Therefore, if the caller has listed the directory without
 //! seeing the new key, rmdir succeeds and discards that key. An rmdir without such a listing fails instead,
 //! so that it does not take a value away from its writer.
-//!
-//! # What df shows (docs/reference/capacity.md)
-//!
-//! As available space, `df` shows the unused part of the quota, but never more than the disk's free space
-//! plus the data that can be evicted.
-//!
-//! `df` shows a tenant's own figures in two cases: on a mount of only that tenant (`mount --tenant`), and for
-//! a tenant that never evicts. For any other tenant's directory, `df` shows the figures of the whole store.
 
 use std::sync::Arc;
-
-use fuser::{INodeNo, ReplyStatfs};
 
 use super::access::NewMode;
 use super::entry::{NamedEntry, RequestName};
@@ -40,8 +30,6 @@ use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::table::NameGuard;
 use crate::fuse::{Fs, Inode};
 use crate::key::RecordKind;
-use crate::os::kernel::longest_fuse_name;
-use crate::store::status::SpaceReport;
 use crate::store::{NodeId, ROOT};
 use crate::workers::pool::Work;
 
@@ -102,7 +90,7 @@ impl Fs {
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
         self.store.give_way(at.dir, &at.name)?;
-        self.refuse_taken(&at)?;
+        self.view.refuse_taken(&at)?;
         let id = match what {
             NewEntry::Directory => owner.make_dir(self, who.tid, &at)?,
             NewEntry::Symlink(target) => self.store.make_symlink(at.dir, &at.name, target, owner.owner)?,
@@ -114,21 +102,9 @@ impl Fs {
         };
         self.cache.listing_changed(at.dir);
         self.cache.note_made(at.dir, &at.name);
-        self.entry_of(who, id).map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
-    }
-
-    /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
-    /// asked for first.
-    pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
-        self.refuse_beside(&self.writes.at(at.dir, &*at.name), at)
-    }
-
-    /// Fails with EEXIST if a key has the name, or anything is `written` under it.
-    pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
-        if !written.is_empty() || self.store.child(at.dir, &at.name).is_some() {
-            return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
-        }
-        Ok(())
+        self.view
+            .entry_of(who, id)
+            .map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
     }
 
     /// Locks names, and waits for the publications that have begun under them. Afterwards only `own` can be published there.
@@ -156,7 +132,7 @@ impl Fs {
         // The key first, since nothing has happened yet when it is refused.
         if let Some(id) = self.store.child(at.dir, &at.name) {
             if is_unchecked {
-                self.check_sticky(who, at.dir, self.attr_of(id, who)?.attr.uid)?;
+                self.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
             self.store.unlink(at.dir, &at.name)?;
             if by_key {
@@ -205,20 +181,5 @@ impl Fs {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }
         Ok(())
-    }
-
-    /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.
-    pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
-        const BLOCK: u64 = 4096;
-        let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
-        let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
-            self.store.space_report(node, self.settings.tenant.is_some());
-        let blocks = quota_bytes / BLOCK;
-        let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
-        let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
-        let available = free.min(available_bytes / BLOCK);
-        let longest = self.store.longest_name(node).min(longest_fuse_name());
-        let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
-        reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }
 }

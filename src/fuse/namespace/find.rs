@@ -37,7 +37,7 @@ impl Fs {
             return Err(Error::no_key());
         }
         if !self.store.capacity().is_known_reader(id, &caller.credentials) {
-            let attr = self.attr_of(id, who)?.attr;
+            let attr = self.view.attr_of(id, who)?.attr;
             if is_use {
                 require(&caller.credentials, READ, &attr, self.access_list(who, id)?)?;
             }

@@ -88,7 +88,7 @@ impl Fs {
         self.inodes.adopt_name(dir, name);
         let creating = self.writes.creating(dir, name);
         let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
-        match visible.map(|writing| self.staged_entry(writing)) {
+        match visible.map(|writing| self.view.staged_entry(writing)) {
             Some(Err(e)) if !e.is_of_disk() && e.kind() != Kind::WouldWait => {}
             Some(found) => return found,
             None => {}
@@ -97,7 +97,7 @@ impl Fs {
         let ttl = if creating.is_empty() && self.stand_in.is_none() { CACHE_TTL } else { NO_CACHE };
         let mut child = self.store.child(dir, name);
         while let Some(id) = child.filter(|id| !self.store.has_expired(*id)) {
-            match self.entry_of(who, id) {
+            match self.view.entry_of(who, id) {
                 // An unlink of a pathless key tells the kernel only of its place in `by-key`.
                 Ok(found) if !self.store.stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
                 Ok(found) => return Ok(found.at_most(ttl)),
@@ -109,19 +109,6 @@ impl Fs {
         let ttl = ttl.min(longest_ttl(Feature::MissInvalidation));
         // An expired key is there until the keeper comes, and what happens to it until then invalidates no negative entry.
         Ok(TimedAttr { attr: negative(), ttl: if self.store.is_absent(dir, name) { ttl } else { NO_CACHE } })
-    }
-
-    fn staged_entry(&self, writing: &PendingWrite) -> Result<TimedAttr> {
-        self.lookups.with_lookup(writing.node, || self.written_attr(writing.node, writing))
-    }
-
-    /// The attributes of a node whose number the kernel is about to get. It is counted as referred to.
-    pub(crate) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
-        let found = self.lookups.with_lookup(id, || self.attr_of(id, who))?;
-        if found.attr.kind == FileType::Directory {
-            self.inodes.note_directory(id);
-        }
-        Ok(found)
     }
 
     /// LOOKUP's answer, for a thread that may be retrying: it is led to its own overwrite, or what it finds is held for it.
@@ -137,13 +124,14 @@ impl Fs {
         if let Some(own) = self.retries.reserved(who).filter(|own| own.place() == at && may_open(own, flags))
         {
             return self
+                .view
                 .staged_entry(&own)
                 .inspect(|_| self.end_second_lookup(who, Some(at), Some(own.node), None));
         }
         let written = self.writes.at(dir, name);
         let own =
             Writes::joinable(who, flags, &written).filter(|own| own.state(|write| !write.shares_inode()));
-        let seen = match own.map(|own| self.staged_entry(own)) {
+        let seen = match own.map(|own| self.view.staged_entry(own)) {
             Some(Ok(seen)) => seen,
             Some(Err(e)) if e.kind() == Kind::WouldWait => return Err(e),
             _ => self.resolve(who, dir, name)?,
@@ -213,12 +201,12 @@ impl Fs {
             // Before Linux 6.6, each read of a file that is being written comes with this request.
             let behind = || handle.as_ref()?.write().filter(|writing| writing.file.is_behind());
             match written.or_else(behind) {
-                Some(writing) => fs.written_length(id, writing),
-                None => fs.attr_of(id, who),
+                Some(writing) => fs.view.written_length(id, writing),
+                None => fs.view.attr_of(id, who),
             }
         };
         let after = match fh {
-            _ if self.is_listed_early(id) => self.closing_at(id, None),
+            _ if self.view.is_listed_early(id) => self.closing_at(id, None),
             Some(_) => self.last_closes_of(id),
             None => self.closing_of(id),
         };
@@ -230,7 +218,7 @@ impl Fs {
     /// The attributes of a file that was opened when an earlier daemon served. Before Linux 6.16 a path may still lead to its inode, so
     /// a failure starts a retry.
     pub(crate) fn attr_of_inherited(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<TimedAttr> {
-        match self.inodes.inherited().file(ino.0).map(|id| self.attr_of(id, who)) {
+        match self.inodes.inherited().file(ino.0).map(|id| self.view.attr_of(id, who)) {
             Some(Ok(found)) => Ok(TimedAttr::uncached(FileAttr { ino, ..found.attr })),
             Some(Err(e)) if e.is_of_disk() => Err(e),
             _ => Err(self.request_retry(who, NOWHERE)),

@@ -1,7 +1,6 @@
 //! Names: look-ups, listings, renames, attributes, and who may use what they lead to.
 
 pub(super) mod access;
-mod attr;
 mod batch_caller;
 mod by_key;
 pub(super) mod dirs;
@@ -15,5 +14,4 @@ mod rename;
 mod retain;
 pub(super) mod set_id;
 pub(super) mod setattr;
-mod subject;
 pub(super) mod xattr;

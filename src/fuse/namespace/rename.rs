@@ -120,7 +120,7 @@ impl Fs {
         }
         let is_directory = source.is_some_and(|id| self.store.is_directory(id));
         if how == RenameHow::NoReplace {
-            self.refuse_taken(to)?;
+            self.view.refuse_taken(to)?;
         } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }

@@ -17,8 +17,8 @@ use crate::store::space::retention::UNTIL_XATTR;
 impl Fs {
     /// The seconds that a file's retention has left, if it has one.
     pub(super) fn retention(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
-        let key = self.key_of(who, id);
-        let file = self.subject(who, key).file();
+        let key = self.view.key_of(who, id);
+        let file = self.view.subject(who, key).file();
         file.map_or_else(
             || Ok(self.store.capacity().retention(key)),
             |file| self.store.capacity().retention_of(&file),
@@ -27,11 +27,12 @@ impl Fs {
 
     /// Retains a file for `seconds`. 0 ends its retention.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
-        self.subject_to_change(who, id)?
+        self.view
+            .subject_to_change(who, id)?
             .change_attribute(UNTIL_XATTR, |file| self.store.capacity().set_retention_of(file, seconds))
             .unwrap_or_else(|| self.store.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
-        let file = if self.written_for(id).is_empty() { None } else { self.attributes(who, id)? };
+        let file = if self.view.written_for(id).is_empty() { None } else { self.view.attributes(who, id)? };
         let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();
         self.share_attribute(who, id, UNTIL_XATTR, until.as_deref())
     }
@@ -72,7 +73,7 @@ impl Fs {
         if seconds > 0 && self.prolong_retention(caller, id, seconds)? {
             return Ok(());
         }
-        let attr = self.attr_of(id, who)?.attr;
+        let attr = self.view.attr_of(id, who)?.attr;
         if attr.kind != fuser::FileType::RegularFile {
             return Err(Error::no_key());
         }
@@ -90,7 +91,7 @@ impl Fs {
     /// The short way for a key that is retained already, as most keys of a chat's next turn are. Returns whether
     /// nothing is left to do: a value that is being written under the key's name needs the deadline too.
     fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
-        let is_plain = || self.written_for(id).is_empty();
+        let is_plain = || self.view.written_for(id).is_empty();
         let may_write = |file: &_, attr| {
             if self.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
                 return self.may_access(&caller.credentials, id, file, attr, WRITE);

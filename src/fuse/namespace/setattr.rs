@@ -29,9 +29,9 @@ use fuser::{Errno, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
 
 use super::access::{read_acl, write_acl};
 use super::set_id;
-use super::subject::{KEPT_ACCESS, Subject};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::node_view::subject::{KEPT_ACCESS, Subject};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, TimedAttr};
 use crate::fuse::schedule::Plan;
@@ -71,10 +71,10 @@ impl Fs {
         };
         let run = move |fs: &Arc<Fs>, _: &_| {
             // A time in the past may end the key's time to live: it was changed all the same.
-            let before = if set.mtime == SetTime::Keep { None } else { fs.attr_of(id, who).ok() };
+            let before = if set.mtime == SetTime::Keep { None } else { fs.view.attr_of(id, who).ok() };
             size.map_or(Ok(()), |size| fs.set_size(who, id, fh, size))?;
             fs.change_key(who, id, |id| fs.set_attributes(who, id, &set))?;
-            match (fs.attr_of(id, who), before) {
+            match (fs.view.attr_of(id, who), before) {
                 (Err(e), Some(before)) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
                     Ok(before.at_most(NO_CACHE))
                 }
@@ -84,9 +84,9 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done| {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             fs.end_retry(who);
-            let attr = fs.keeping_length(id, attr, size.is_some());
+            let attr = fs.view.keeping_length(id, attr, size.is_some());
             let (key, later) = (fs.key_with_outdated_entry(id, &set), Arc::clone(fs));
-            fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.last_name(key)), move || {
+            fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.view.last_name(key)), move || {
                 key.inspect(|key| later.cache.forget_attributes(*key));
                 reply.attr(&ttl, &attr);
             });
@@ -99,7 +99,7 @@ impl Fs {
                 || self.store.needs_grant(id)
                 || self.store.is_large(id)
         };
-        let cuts = size.is_some() && (reads() || (fh.is_none() && self.unpublished(who, id).is_some()));
+        let cuts = size.is_some() && (reads() || (fh.is_none() && self.view.unpublished(who, id).is_some()));
         let is_slow = cuts || self.store.is_attached(id) || self.store.is_cold(id);
         // The last close of an overwrite changes its directory's times.
         let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.closing_at(id, None) };
@@ -123,7 +123,7 @@ impl Fs {
         if who.uid == 0 {
             return Ok(());
         }
-        let attr = self.attr_of(id, who)?.attr;
+        let attr = self.view.attr_of(id, who)?.attr;
         let left = set_id::changed_by(who, attr.perm.into(), attr.gid);
         let mode = Some(left).filter(|left| *left != u32::from(attr.perm));
         self.set_attributes(who, id, &SetAttr { mode, ..UNCHANGED })
@@ -142,7 +142,7 @@ impl Fs {
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
         self.opens.node(id).inspect(|open| open.note_edit());
-        match self.subject_to_change(who, id)? {
+        match self.view.subject_to_change(who, id)? {
             // A publication notes the length, and a caller by path has nothing open that would settle it later.
             Subject::Staged(writing) => writing
                 .unless_published(|_| resize(&writing))
@@ -169,7 +169,7 @@ impl Fs {
         if only_times && (set.atime, set.mtime) == (SetTime::Keep, SetTime::Keep) {
             return Ok(());
         }
-        let subject = self.subject_to_change(who, id)?;
+        let subject = self.view.subject_to_change(who, id)?;
         let staged = match &subject {
             Subject::Staged(writing) if !writing.integrity.is_published() => Some(Arc::clone(writing)),
             _ => None,
@@ -177,7 +177,7 @@ impl Fs {
         self.note_closing_directory(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
             // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
-            let attr = self.attr_of(id, who)?.attr;
+            let attr = self.view.attr_of(id, who)?.attr;
             let mode = u32::from(attr.perm);
             let is_taken =
                 attr.kind == FileType::RegularFile && set_id::shared_by(who, mode, attr.gid) != mode;
@@ -211,12 +211,12 @@ impl Fs {
             let acl = read_acl(file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode));
             write_acl(file, KEPT_ACCESS, acl.as_ref())
         };
-        let key = self.key_of(who, id);
-        match self.subject(who, key).file() {
+        let key = self.view.key_of(who, id);
+        match self.view.subject(who, key).file() {
             Some(file) => change(&file),
             None if self.is_top(key) || self.store.is_implied(key) => Ok(()),
             None => match self.store.change_attributes(key, change) {
-                Err(_) if self.key_of(who, id) != key => Err(Error::raced()),
+                Err(_) if self.view.key_of(who, id) != key => Err(Error::raced()),
                 changed => changed,
             },
         }

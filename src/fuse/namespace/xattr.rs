@@ -32,10 +32,10 @@ use super::access::KEPT_DEFAULT;
 use super::group_directories::GROUP_DIRECTORIES;
 use super::set_id;
 use super::setattr::UNCHANGED;
-use super::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
 use crate::control::stand_in::Attribute;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
 use crate::fuse::{Fs, Inode};
@@ -141,7 +141,7 @@ impl Fs {
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
         let name = std::str::from_utf8(name).map_err(|_| unset())?;
-        let file = || self.attributes(who, id)?.ok_or_else(unset);
+        let file = || self.view.attributes(who, id)?.ok_or_else(unset);
         let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(unset);
         let text = match name {
             ACL_ACCESS if self.store.has_acls() => return kept(KEPT_ACCESS),
@@ -172,7 +172,7 @@ impl Fs {
 
     /// The names of the user's attributes and of ACLs, each ended by a NUL.
     fn xattr_names(&self, who: Caller, id: NodeId) -> Result<Vec<u8>> {
-        let Some(file) = self.attributes(who, id)? else { return Ok(Vec::new()) };
+        let Some(file) = self.view.attributes(who, id)? else { return Ok(Vec::new()) };
         let names = os::xattr_list(&*file)?;
         let shown = names.iter().filter_map(|name| match name.as_str() {
             KEPT_ACCESS => Some(ACL_ACCESS),
@@ -191,7 +191,7 @@ impl Fs {
         value: &[u8],
         flags: i32,
     ) -> Result<()> {
-        let subject = self.subject_to_change(who, id)?;
+        let subject = self.view.subject_to_change(who, id)?;
         let name = std::str::from_utf8(name)
             .map_err(|_| Error::new(Kind::Invalid, "attribute names must be UTF-8"))?;
         let mode = match flags {
@@ -229,7 +229,7 @@ impl Fs {
 
     /// REMOVEXATTR.
     pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
-        let subject = self.subject_to_change(who, id)?;
+        let subject = self.view.subject_to_change(who, id)?;
         let name = std::str::from_utf8(name).map_err(|_| unset())?;
         let remove = |subject, name| self.remove_kept(id, subject, name)?.then_some(()).ok_or_else(unset);
         match name {
@@ -295,7 +295,7 @@ impl Fs {
             _ => self.write_kept(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
         }
         // The mode shows the ACL's owner, mask and others.
-        let attr = os::stat(&*self.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
+        let attr = os::stat(&*self.view.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
         let mode = set_id::shared_by(who, attr.mode, attr.gid) & 0o7000 | acl.to_mode_bits();
         self.set_attributes(who, id, &SetAttr { mode: Some(mode), ..UNCHANGED })
     }

@@ -76,7 +76,7 @@ impl Fs {
                 let seen = writing.visibility(who);
                 writing.state(|write| rules::refuses_exclusive(write, seen))
             });
-            self.refuse_beside(&written, at)?;
+            self.view.refuse_beside(&written, at)?;
         }
         // The kernel knows of no such file, and has checked no permission.
         written

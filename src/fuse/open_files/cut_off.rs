@@ -212,7 +212,7 @@ impl Fs {
         };
         let attr = || {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
-            Ok(self.value_attr(id, os::stat(&**open.file.awaited())?, self.store.is_named(id)))
+            Ok(self.view.value_attr(id, os::stat(&**open.file.awaited())?, self.store.is_named(id)))
         };
         Some(
             self.lookups

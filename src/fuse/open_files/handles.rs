@@ -160,7 +160,7 @@ impl Fs {
     pub(super) fn open_new(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         let id = writing.node;
         let file = writing.file.awaited();
-        let attr = self.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
+        let attr = self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
         let backing = if self.store.keeps_checksums() { None } else { self.back(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
@@ -171,7 +171,7 @@ impl Fs {
 
     /// Adds a handle that reads, or edits in place.
     pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
-        let (attr, edits) = (self.open_attr(&open)?.attr, matches!(access, Access::Edit(_)));
+        let (attr, edits) = (self.view.open_attr(&open)?.attr, matches!(access, Access::Edit(_)));
         // A staged value is no key that could be evicted.
         if attr.nlink > 0 && attr.size == 0 && !edits && open.staged_write().is_none() && !self.hold(&open) {
             return Err(Error::raced());
@@ -216,7 +216,8 @@ impl Fs {
         if reads_through_daemon && op.flags.has(libc::O_DIRECT) && handle.writing.is_none() {
             self.opens.unread.add(handle.in_batch(fh.0));
         }
-        let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
+        let attr =
+            if op.is_create() { self.view.keeping_length(handle.open.node, attr, false) } else { attr };
         let flush = if needs_flush { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
         let flags = self.cache_flags(&handle, op.flags, attr.size) | flush;
         OpenedFile { attr, fh, flags, ttl: NO_CACHE, handle }

@@ -36,15 +36,14 @@ use fuser::FileHandle;
 
 use super::pending_write::PendingWrite;
 use super::request::{Position, WriteRequest};
-use super::table::{Handle, OpenInode};
+use super::table::Handle;
 use crate::at_once::may_wait;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
-use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::writes::state::Event;
 use crate::os::direct::{self, AlignedBuffer};
-use crate::os::{self, Attr};
+use crate::os::{self};
 use crate::store::space::growth::Allocation;
 
 const WHOLE: Range<u64> = 0..u64::MAX;
@@ -66,40 +65,13 @@ impl Content {
 }
 
 impl Fs {
-    /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
-    fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
-        if open.moved.get().is_none()
-            && !self.store.is_attached(open.node)
-            && self.store.is_named(open.node)
-            && let Some(value) = self.store.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
-        {
-            open.moved.get_or_init(|| Arc::new(value.file));
-        }
-        Ok(open.moved.get())
-    }
-
     /// The content of a handle, for a use of `range`.
     pub(crate) fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
         let own = handle.file.to_read(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
-        let moved = if span.is_some() { self.moved(&handle.open)? } else { None };
+        let moved = if span.is_some() { self.view.moved(&handle.open)? } else { None };
         let file = Arc::clone(moved.unwrap_or(own));
         Ok(Content { file, span: span.filter(|_| moved.is_none()) })
-    }
-
-    /// Attributes of what an open inode holds.
-    pub(in crate::fuse) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
-        let file = open.file.settled()?;
-        let Some(span) = open.span else { return os::stat(&**file) };
-        match self.moved(open)? {
-            Some(moved) => os::stat(&**moved),
-            None => {
-                let attr = os::stat(&**file)?;
-                // Of a file with others, what the value may take of it.
-                let blocks = attr.blocks.min(span.bytes.div_ceil(4096) * 8 + 8);
-                Ok(Attr { size_bytes: span.bytes, blocks, ..attr })
-            }
-        }
     }
 
     /// READ through the page cache of the store's filesystem.
@@ -119,7 +91,7 @@ impl Fs {
             self.opens.mapped.note_fill(&mut tracked, offset, size as usize, copy);
             let is_own =
                 |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
-            for writing in self.writes_on(handle.open.node) {
+            for writing in self.view.writes_on(handle.open.node) {
                 // A second map finds these pages without a READ.
                 if is_own(&writing) || writing.state(|write| write.is_read_write) {
                     writing.step(Event::Mapped);
@@ -199,7 +171,7 @@ impl Fs {
         self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         drop(behind);
         if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
-            self.changed_behind(writing);
+            self.view.changed_behind(writing);
         }
         Ok(data.len() as u32)
     }
@@ -216,14 +188,6 @@ impl Fs {
             }
             (None, None) => Ok(()),
         }
-    }
-
-    /// Invalidates the inode of a value that was changed through the inode that it has replaced.
-    pub(super) fn changed_behind(&self, writing: &PendingWrite) {
-        self.cache.forget_attributes(writing.node);
-        // Nobody waits for the pages: the kernel holds the writer's inode lock, which an earlier invalidation may depend on.
-        let ino = self.inodes.number(writing.node);
-        self.cache.invalidate(Invalidation::Inode { ino });
     }
 
     /// A handle whose writes are kept: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its published value has outgrown the quota.

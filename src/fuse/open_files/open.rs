@@ -94,12 +94,13 @@ impl Fs {
         if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.store.is_named(id) {
             return miss("the value was still being written");
         }
-        let has_no_key = || self.last_name(id).is_some_and(|at| self.store.child(at.dir, &at.name).is_none());
+        let has_no_key =
+            || self.view.last_name(id).is_some_and(|at| self.store.child(at.dir, &at.name).is_none());
         let writes_by_path = !only_reads && who.arrival != Arrival::ByDescriptor;
         match self.open_node(op, id) {
             Ok(opened) => self.truncate_for_reader(op, opened),
             // A writer goes on to the key's next value, which can vanish too. That is no miss: the open may create the key.
-            Err(e) if e.kind() == Kind::NotFound && writes_by_path && self.has_lost_key(id, &e) => {
+            Err(e) if e.kind() == Kind::NotFound && writes_by_path && self.view.has_lost_key(id, &e) => {
                 Err(Error::raced())
             }
             Err(e) if e.kind() != Kind::Stale => Err(e),
@@ -167,7 +168,7 @@ impl Fs {
             _ if !flags.writes() => return self.open_to_read(op, id),
             _ => {}
         }
-        if let Some(own) = Writes::joinable(who, flags, &self.written_for(id)) {
+        if let Some(own) = Writes::joinable(who, flags, &self.view.written_for(id)) {
             match (own.state(|write| write.inode), &open) {
                 (InodeUse::Shared { old }, Some(open)) if old == id => {
                     return self.join_shared(op, open, own);
@@ -224,7 +225,7 @@ impl Fs {
         open: &Arc<OpenInode>,
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
-        let (attr, open) = (self.open_attr(open)?.attr, self.enter_again(open)?);
+        let (attr, open) = (self.view.open_attr(open)?.attr, self.enter_again(open)?);
         let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), attr.size);
         if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
             return self.join_apart(op, writing);
@@ -244,7 +245,7 @@ impl Fs {
     fn reserve_share(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.lookups.with_lookup(writing.node, || {
             let open = self.open_ref(writing.node, None)?;
-            let attr = self.open_attr(&open)?.attr;
+            let attr = self.view.open_attr(&open)?.attr;
             writing.share(op.who, op.flags).then_some(()).ok_or_else(Error::raced)?;
             Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
         })
@@ -264,7 +265,7 @@ impl Fs {
         if op.flags.truncates() {
             let emptied = self.store.resize(writing.node, writing.file.awaited(), 0, || writing.truncate(0));
             emptied.unwrap_or_else(|e| writing.integrity.fail(&e));
-            self.changed_behind(writing);
+            self.view.changed_behind(writing);
         }
         Ok(())
     }
@@ -299,7 +300,7 @@ impl Fs {
             return self.open_existing(op, open, Access::Read);
         }
         // Nothing may fail once the handle is counted.
-        let attr = self.open_attr(&open)?.attr;
+        let attr = self.view.open_attr(&open)?.attr;
         writing.join(op.who, op.flags)?;
         let size = if op.flags.truncates() { 0 } else { attr.size };
         Ok(self.add_handle(op, open, Access::Write(writing), FileAttr { size, ..attr }))

@@ -144,7 +144,8 @@ impl Fs {
             return Err(Error::lost_key());
         }
         let is_read = self.opens.node(old.node).is_some_and(|open| open.is_read());
-        let mapped = self.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
+        let mapped =
+            self.view.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
         let verdict = rules::overwrite(Overwrite {
             flags: op.flags,
             arrival: op.who.arrival,
@@ -189,7 +190,7 @@ impl Fs {
         };
         op.who.arrival == Arrival::First
             && !op.is_create()
-            && self.written_for(old.node).iter().any(shares)
+            && self.view.written_for(old.node).iter().any(shares)
             && !self.store.is_pending(old.node)
     }
 
@@ -218,7 +219,8 @@ impl Fs {
             .first()
             .and_then(|_| self.opens.node(id))
             .filter(|open| open.staged_write().is_none())?;
-        self.content_attr(&open)
+        self.view
+            .content_attr(&open)
             .is_ok_and(|value| value.size_bytes > rules::PID_FILE_BYTES)
             .then_some(overwrites)
     }
@@ -276,17 +278,17 @@ impl Fs {
         if open.backing.is_none() {
             self.cache.note_replaced(id);
         }
-        if let crowd @ [_, _, ..] = &self.writes_on(id)[..] {
+        if let crowd @ [_, _, ..] = &self.view.writes_on(id)[..] {
             crowd.iter().for_each(|writing| _ = writing.step(Event::Crowded));
         }
         // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
         self.cache.forget_attributes(id);
-        Ok(self.add_handle(op, open, Access::Write(writing), self.value_attr(id, old.attr, true)))
+        Ok(self.add_handle(op, open, Access::Write(writing), self.view.value_attr(id, old.attr, true)))
     }
 
     /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
     pub(crate) fn place_of(&self, old: &Value) -> Result<EntryName> {
-        self.last_name(self.store.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
+        self.view.last_name(self.store.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
     }
 
     /// A new value for a key, with the owner and the attributes of the old one.
@@ -318,7 +320,7 @@ impl Fs {
         // A create holds the name already.
         let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
         // The store moves a staged value with its name, also while that name is another file's.
-        let was_moved = self.last_name(writing.node).as_ref() != Some(&at);
+        let was_moved = self.view.last_name(writing.node).as_ref() != Some(&at);
         // If it has missed a rename or followed a wrong one, it would replace another file.
         if self.place_of(old)? != at || was_moved || self.missed_share(op, old) {
             return Err(Error::raced());

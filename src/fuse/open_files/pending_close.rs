@@ -28,7 +28,7 @@ impl Fs {
 
     /// The writes for a node's key whose last close may be on its way.
     pub(crate) fn last_closes_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        self.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
+        self.view.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
     }
 
     /// The writes under a name, or in all of `dir`, whose last close may be on its way.

@@ -111,7 +111,7 @@ impl Fs {
     /// The state of a handle's value. Returns `None` if the value could change without a change of that state.
     fn reader_of(&self, handle: &Handle, stream: Stream) -> Option<Reader> {
         let now = SystemTime::now();
-        let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.content_attr(&handle.open)).ok()?;
+        let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.view.content_attr(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
         // An open with O_RDWR has just set the ctime, by flagging the record.
         let shows_next_write = has_passed(ctime, now) || !was_edited && has_passed(mtime, now);
@@ -139,7 +139,7 @@ impl Fs {
             return;
         }
         let reads_all =
-            || at_once(|| self.content_attr(&handle.open)).is_ok_and(|attr| bytes >= attr.size_bytes);
+            || at_once(|| self.view.content_attr(&handle.open)).is_ok_and(|attr| bytes >= attr.size_bytes);
         if !is_load && !reads_all() {
             return;
         }

@@ -120,7 +120,8 @@ impl Fs {
     pub(crate) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
         let mut ticket = self.retries.with(who, |retry| Some(retry.ticket.clone()));
         // Callers in a foreign PID namespace share one ticket, and must not end each other's.
-        if ticket.take_if(|t| who.tid != 0 && !t.covers(call, id, self.last_name(id).as_ref())).is_some() {
+        if ticket.take_if(|t| who.tid != 0 && !t.covers(call, id, self.view.last_name(id).as_ref())).is_some()
+        {
             self.drop_ticket(who);
         }
         Caller { call, arrival: ticket.map_or(Arrival::First, |ticket| ticket.arrival(id)), ..who }
@@ -166,7 +167,7 @@ impl Fs {
         id: NodeId,
         reserved: Option<OpenedFile>,
     ) -> Error {
-        self.issue_ticket(who.tid, Ticket::new(who.call, id, self.last_name(id)), reserved);
+        self.issue_ticket(who.tid, Ticket::new(who.call, id, self.view.last_name(id)), reserved);
         Error::lost_key()
     }
 

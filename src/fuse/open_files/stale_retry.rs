@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
@@ -25,8 +25,9 @@ impl Fs {
         let is_kept = move |fs: &Fs| fs.opens.node(id).is_some() || fs.retries.found(who, id).is_some();
         // If it has just lost its key and is still open or held, the request applies to that file.
         let run = move |fs: &Arc<Fs>, reply: &R| {
-            run(fs, reply)
-                .or_else(|e| if fs.has_lost_key(id, &e) && is_kept(fs) { run(fs, reply) } else { Err(e) })
+            run(fs, reply).or_else(|e| {
+                if fs.view.has_lost_key(id, &e) && is_kept(fs) { run(fs, reply) } else { Err(e) }
+            })
         };
         plan.after.extend(self.closing_of(id));
         self.schedule(plan, reply, run, move |fs, reply, done| {
@@ -34,16 +35,10 @@ impl Fs {
         });
     }
 
-    /// Whether a request failed since its inode, no directory, has lost its key.
-    pub(super) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
-        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.is_directory(id)
-    }
-
     /// The answer to a request whose inode has lost its key. By path, the kernel looks it up once more and checks permissions anew.
     pub(crate) fn overtaken(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
         match who.arrival == Arrival::ByDescriptor {
-            _ if !self.has_lost_key(id, &e) => e,
+            _ if !self.view.has_lost_key(id, &e) => e,
             // A caller that has it open asks about the inode, and not the key.
             true if self.opens.node(id).is_some() => e,
             false if !self.retries.held(who, id).is_some_and(|held| held.is_removed()) => {
@@ -60,12 +55,14 @@ impl Fs {
         id: NodeId,
         change: impl Fn(NodeId) -> Result<()>,
     ) -> Result<()> {
-        let at = self.key_of(who, id);
+        let at = self.view.key_of(who, id);
         let done = change(at);
         // An overwrite that has read the attributes before this change is linked by the time this returns.
         self.store.wait_for_publication(at);
         // What was changed may be the old value alone.
-        if self.key_of(who, id) != at && done.as_ref().err().is_none_or(|e| self.has_lost_key(at, e)) {
+        if self.view.key_of(who, id) != at
+            && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
+        {
             return Err(Error::raced());
         }
         // Whoever has the old inode, or is still led to it by the kernel, sees the same there.

@@ -116,8 +116,9 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
         fs.store.truncate(id, 2).unwrap();
         fs.store.retain(id).unwrap();
         let theirs = Arc::clone(&fs);
-        let asker =
-            thread::spawn(move || theirs.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().attr.size);
+        let asker = thread::spawn(move || {
+            theirs.view.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().attr.size
+        });
         let opened = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
         replace(&fs, 1, false);
         assert_eq!(asker.join().unwrap(), 2);

@@ -105,7 +105,7 @@ impl Fs {
         let plan = Plan { on: RunOn::Pool, ..self.plan_names(locked, &[&new]) };
         let run = move |fs: &Arc<Fs>, _: &_| {
             fs.link_unnamed(who, &writing, &fs.named_by_path(&new)?)?;
-            fs.entry_of(who, id)
+            fs.view.entry_of(who, id)
         };
         self.schedule(plan, reply, run, send);
     }
@@ -120,7 +120,7 @@ impl Fs {
         let names = [to];
         let _name = self.writes.lock(&names, Some(writing.node));
         self.store.give_way(to.dir, &to.name)?;
-        self.refuse_taken(to)?;
+        self.view.refuse_taken(to)?;
         if writing.step(Event::LinkBegun(to.clone())) == Action::Refuse {
             return Err(gone());
         }

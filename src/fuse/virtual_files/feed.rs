@@ -162,7 +162,7 @@ impl Fs {
     fn may_list(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
         let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
-            let mut attr = self.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
+            let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
             let acl = self.access_list(daemon, id);
             if acl.is_err() || self.store.has_acls() && !self.store.is_named(id) {
                 // An ACL that cannot be read may have excluded anybody but the owner.

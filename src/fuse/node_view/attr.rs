@@ -1,12 +1,15 @@
 //! Attributes as the kernel wants them.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fuser::{AccessFlags, FileAttr, FileType, INodeNo};
 
+use super::NodeView;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
@@ -15,10 +18,10 @@ use crate::fuse::writes::state::Write;
 use crate::fuse::{CLOCK_TICK, Fs, Inode, NO_CACHE};
 use crate::key::RecordKind;
 use crate::os::kernel::Feature;
-use crate::os::{self};
+use crate::os::{self, Attr};
 use crate::store::{NodeAttr, NodeId};
 
-impl Fs {
+impl NodeView {
     /// The attributes of a node as the caller sees them, and how long they hold.
     pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<TimedAttr> {
         if let Some(open) = self.opens.node(id) {
@@ -83,13 +86,13 @@ impl Fs {
     }
 
     /// The attributes of a written file, as those of the inode `id`.
-    pub(super) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
+    pub(crate) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
         writing.file.settled()?;
         self.written_length(id, writing)
     }
 
     /// The same for a caller that needs only the length, and so waits for no write.
-    pub(super) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
+    pub(crate) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
         let attr = self.value_attr(id, writing.file.measure()?, self.store.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
     }
@@ -111,24 +114,14 @@ impl Fs {
         self.file_attr(id, &NodeAttr { kind: RecordKind::File, attr, links: is_named.into() })
     }
 
-    /// What access(2) asks for root, who may do anything but run a file that nobody may run.
-    pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
-        let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
-        let attr = self.attr_of(id, who)?.attr;
-        if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
-            return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));
-        }
-        Ok(())
-    }
-
     /// Whether a directory was listed while a key is being created in it.
-    pub(super) fn is_listed_early(&self, dir: NodeId) -> bool {
+    pub(crate) fn is_listed_early(&self, dir: NodeId) -> bool {
         self.cache.is_listed_early(dir, || !self.writes.creating(dir, None).is_empty())
     }
 
     /// How long the kernel may remember a node: never past the end of its time.
     fn cache_ttl(&self, id: NodeId) -> Duration {
-        if self.stand_in.is_some() || self.is_listed_early(id) || self.expects_retry_in(id) {
+        if self.is_stand_in || self.is_listed_early(id) || self.locked.expects_retry_in(&self.inodes, id) {
             return NO_CACHE;
         }
         let longest = longest_ttl(Feature::Invalidation);
@@ -149,5 +142,65 @@ impl Fs {
         };
         attr.perm = forced.map_or(attr.perm, |m| m as u16 & 0o7777);
         attr
+    }
+
+    /// Attributes of what an open inode holds.
+    pub(crate) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
+        let file = open.file.settled()?;
+        let Some(span) = open.span else { return os::stat(&**file) };
+        match self.moved(open)? {
+            Some(moved) => os::stat(&**moved),
+            None => {
+                let attr = os::stat(&**file)?;
+                // Of a file with others, what the value may take of it.
+                let blocks = attr.blocks.min(span.bytes.div_ceil(4096) * 8 + 8);
+                Ok(Attr { size_bytes: span.bytes, blocks, ..attr })
+            }
+        }
+    }
+
+    /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
+    pub(crate) fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
+        if open.moved.get().is_none()
+            && !self.store.is_attached(open.node)
+            && self.store.is_named(open.node)
+            && let Some(value) = self.store.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
+        {
+            open.moved.get_or_init(|| Arc::new(value.file));
+        }
+        Ok(open.moved.get())
+    }
+
+    /// Invalidates the inode of a value that was changed through the inode that it has replaced.
+    pub(crate) fn changed_behind(&self, writing: &PendingWrite) {
+        self.cache.forget_attributes(writing.node);
+        // Nobody waits for the pages: the kernel holds the writer's inode lock, which an earlier invalidation may depend on.
+        let ino = self.inodes.number(writing.node);
+        self.cache.invalidate(Invalidation::Inode { ino });
+    }
+
+    pub(crate) fn staged_entry(&self, writing: &PendingWrite) -> Result<TimedAttr> {
+        self.lookups.with_lookup(writing.node, || self.written_attr(writing.node, writing))
+    }
+
+    /// The attributes of a node whose number the kernel is about to get. It is counted as referred to.
+    pub(crate) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
+        let found = self.lookups.with_lookup(id, || self.attr_of(id, who))?;
+        if found.attr.kind == FileType::Directory {
+            self.inodes.note_directory(id);
+        }
+        Ok(found)
+    }
+}
+
+impl Fs {
+    /// What access(2) asks for root, who may do anything but run a file that nobody may run.
+    pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
+        let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
+        let attr = self.view.attr_of(id, who)?.attr;
+        if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
+            return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));
+        }
+        Ok(())
     }
 }

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
+use super::NodeView;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
@@ -17,12 +18,12 @@ use crate::store::writing::attributes;
 use crate::store::{NodeId, SetAttr};
 
 /// The attribute of a record that keeps its access ACL.
-pub(super) const KEPT_ACCESS: &str = "user.fencefs.acl";
+pub(crate) const KEPT_ACCESS: &str = "user.fencefs.acl";
 /// Longest value of an attribute (Linux's own limit).
-pub(super) const MAX_VALUE_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_VALUE_BYTES: usize = 64 * 1024;
 
 /// What a request about an inode applies to.
-pub(super) enum Subject {
+pub(crate) enum Subject {
     /// The value that created the inode, or the caller's overwrite of it. It may be published at any moment.
     Staged(Arc<PendingWrite>),
     /// A file without a key that is open, or that the caller's lookup has just found.
@@ -64,14 +65,14 @@ impl Subject {
     }
 }
 
-impl Fs {
+impl NodeView {
     /// Where a node stands, or stood when it lost its name.
     pub(crate) fn last_name(&self, id: NodeId) -> Option<EntryName> {
         self.store.last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
     /// The staged value that the caller means by an inode.
-    pub(super) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
+    pub(crate) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         // A close notes its publication late. By then the value has its key, and may be overwritten already.
         let is_linked = |w: &PendingWrite| w.integrity.is_published() && !self.store.is_pending(w.node);
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
@@ -82,7 +83,7 @@ impl Fs {
         own.or_else(by_inode).or_else(by_name)
     }
 
-    pub(super) fn subject(&self, who: Caller, id: NodeId) -> Subject {
+    pub(crate) fn subject(&self, who: Caller, id: NodeId) -> Subject {
         let unlinked = || match self.opens.node(id) {
             _ if self.store.is_named(id) => None,
             // An attached file is not this mount's to change, not even without its name.
@@ -96,7 +97,7 @@ impl Fs {
     }
 
     /// The subject of a change. Fails if a removal has taken the staged or unlinked file.
-    pub(super) fn subject_to_change(&self, who: Caller, id: NodeId) -> Result<Subject> {
+    pub(crate) fn subject_to_change(&self, who: Caller, id: NodeId) -> Result<Subject> {
         let subject = self.subject(who, id);
         match (&subject, self.opens.node(id)) {
             (Subject::Staged(writing), _) => writing.admitted().map(|()| subject),
@@ -111,7 +112,7 @@ impl Fs {
     }
 
     /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
-    pub(super) fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
+    pub(crate) fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let key = self.key_of(who, id);
         match self.subject(who, key).file() {
             None if !self.store.is_implied(key) => match self.store.attribute_file(key) {
@@ -139,6 +140,28 @@ impl Fs {
         writes
     }
 
+    /// Whether a request failed since its inode, no directory, has lost its key.
+    pub(crate) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
+        let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
+        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.is_directory(id)
+    }
+
+    /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
+    /// asked for first.
+    pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
+        self.refuse_beside(&self.writes.at(at.dir, &*at.name), at)
+    }
+
+    /// Fails with EEXIST if a key has the name, or anything is `written` under it.
+    pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
+        if !written.is_empty() || self.store.child(at.dir, &at.name).is_some() {
+            return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
+        }
+        Ok(())
+    }
+}
+
+impl Fs {
     /// Sets or removes an attribute of a file that is no record.
     fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {
@@ -148,7 +171,7 @@ impl Fs {
     }
 
     /// Follows up a change of one attribute. A writer's change stays its own through the publication; a key's goes to its staged values.
-    pub(super) fn share_attribute(
+    pub(crate) fn share_attribute(
         &self,
         who: Caller,
         id: NodeId,
@@ -156,23 +179,25 @@ impl Fs {
         value: Option<&[u8]>,
     ) -> Result<()> {
         stall!("xattr.share");
-        if self.unpublished(who, id).is_some() {
+        if self.view.unpublished(who, id).is_some() {
             return Ok(());
         }
-        self.written_for(id).iter().try_for_each(|other| {
+        self.view.written_for(id).iter().try_for_each(|other| {
             other.integrity.set_own_attribute(name, false);
             self.copy_attribute(other.file.ignoring_data(), name, value)
         })
     }
 
     /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
-    pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
+    pub(crate) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not learn of a change of the ACL.
         self.store.capacity().set_known_reader(id, None);
-        let own = self.unpublished(who, id);
-        let written = self.written_for(own.as_ref().map_or(id, |own| own.node));
-        let Some(from) =
-            (own.is_some() || !written.is_empty()).then(|| self.attributes(who, id)).transpose()?.flatten()
+        let own = self.view.unpublished(who, id);
+        let written = self.view.written_for(own.as_ref().map_or(id, |own| own.node));
+        let Some(from) = (own.is_some() || !written.is_empty())
+            .then(|| self.view.attributes(who, id))
+            .transpose()?
+            .flatten()
         else {
             return Ok(());
         };

@@ -1,0 +1,61 @@
+//! `NodeView` says what a node is for a caller: its attributes, and the file that stands for it.
+//! It owns no state.
+//! It may call the room `LookupCounter`.
+
+mod attr;
+mod statfs;
+pub(super) mod subject;
+
+use std::sync::Arc;
+
+use crate::config::MountSettings;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::locked_dirs::LockedDirs;
+use crate::fuse::lookup_counts::LookupCounter;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::store::Store;
+
+/// Joins what the store, the open files and the staged writes know of a node.
+pub(super) struct NodeView {
+    is_stand_in: bool,
+    lookups: Arc<LookupCounter>,
+    locked: Arc<LockedDirs>,
+    retries: Arc<Retries>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    store: Arc<Store>,
+}
+
+impl NodeView {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        opens: &Arc<OpenFileTable>,
+        writes: &Arc<Writes>,
+        retries: &Arc<Retries>,
+        locked: &Arc<LockedDirs>,
+        lookups: &Arc<LookupCounter>,
+    ) -> Arc<Self> {
+        Arc::new(NodeView {
+            is_stand_in: store.is_stand_in(),
+            lookups: Arc::clone(lookups),
+            locked: Arc::clone(locked),
+            retries: Arc::clone(retries),
+            writes: Arc::clone(writes),
+            opens: Arc::clone(opens),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            store: Arc::clone(store),
+        })
+    }
+}

@@ -1,0 +1,32 @@
+//! STATFS: the room that is left.
+//!
+//! # What df shows (docs/reference/capacity.md)
+//!
+//! As available space, `df` shows the unused part of the quota, but never more than the disk's free space
+//! plus the data that can be evicted.
+//!
+//! `df` shows a tenant's own figures in two cases: on a mount of only that tenant (`mount --tenant`), and for
+//! a tenant that never evicts. For any other tenant's directory, `df` shows the figures of the whole store.
+
+use fuser::{INodeNo, ReplyStatfs};
+
+use super::NodeView;
+use crate::os::kernel::longest_fuse_name;
+use crate::store::status::SpaceReport;
+
+impl NodeView {
+    /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.
+    pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
+        const BLOCK: u64 = 4096;
+        let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
+        let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
+            self.store.space_report(node, self.settings.tenant.is_some());
+        let blocks = quota_bytes / BLOCK;
+        let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
+        let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
+        let available = free.min(available_bytes / BLOCK);
+        let longest = self.store.longest_name(node).min(longest_fuse_name());
+        let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
+        reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
+    }
+}
