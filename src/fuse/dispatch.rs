@@ -56,14 +56,14 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
+use super::access::entry::{NamedEntry, RequestName};
+use super::access::permissions::NewMode;
+use super::access::set_id;
 use super::caller::Caller;
 use super::in_hand::{Dispatcher, InHand};
 use super::locked_dirs::Locked;
-use super::namespace::access::NewMode;
 use super::namespace::dirs::NewEntry;
-use super::namespace::entry::{NamedEntry, RequestName};
 use super::namespace::readdir::Listing;
-use super::namespace::set_id;
 use super::namespace::setattr::set_time;
 use super::namespace::xattr::kind_of_attribute;
 use super::open_files::cut_off::CAPABILITY;
@@ -118,7 +118,7 @@ impl InHand<'_> {
 
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
     fn note_new_name(&self, who: Caller, name: &RequestName, how: NewName) {
-        if let Ok(NamedEntry { at, .. }) = self.named(who, name) {
+        if let Ok(NamedEntry { at, .. }) = self.access.named(who, name) {
             self.store.note_new_name(who.tid, at.dir, &at.name, how);
         }
     }

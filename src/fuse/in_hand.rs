@@ -8,7 +8,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use fuser::{INodeNo, KernelConfig};
 
-use super::{Fs, Inode};
+use super::Fs;
+use super::access::AccessControl;
 use crate::control::request_times::Operation;
 use crate::workers::request::{Context, Entered, Request};
 
@@ -24,7 +25,7 @@ pub(super) struct InHand<'a> {
 
 /// A request about an inode, whose stopwatch records its time when it is dropped.
 struct Timed<Stopwatch> {
-    fs: Weak<Fs>,
+    access: Weak<AccessControl>,
     ino: INodeNo,
     tenant: OnceLock<Option<u32>>,
     _stopwatch: Stopwatch,
@@ -32,18 +33,7 @@ struct Timed<Stopwatch> {
 
 impl<Stopwatch: Send + Sync> Request for Timed<Stopwatch> {
     fn tenant(&self) -> Option<u32> {
-        *self.tenant.get_or_init(|| self.fs.upgrade()?.tenant_number(self.ino))
-    }
-}
-
-impl Fs {
-    /// The number of the tenant whose keys an inode belongs to.
-    fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
-        let node = match self.inodes.inode(ino) {
-            Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
-            _ => self.inodes.node(ino).ok()?,
-        };
-        self.store.home_of(node).ok().map(|home| home.number)
+        *self.tenant.get_or_init(|| self.access.upgrade()?.tenant_number(self.ino))
     }
 }
 
@@ -57,7 +47,8 @@ impl Dispatcher {
     pub(super) fn begin(&self, operation: Operation, ino: INodeNo) -> InHand<'_> {
         let mut request = self.begin_untimed();
         let _stopwatch = self.0.removals.request_times.start(operation);
-        let timed = Timed { fs: Arc::downgrade(&self.0), ino, tenant: OnceLock::new(), _stopwatch };
+        let timed =
+            Timed { access: Arc::downgrade(&self.0.access), ino, tenant: OnceLock::new(), _stopwatch };
         request.context = Some(Context::begin(timed).enter());
         request.operation = operation;
         request
@@ -116,7 +107,7 @@ mod tests {
         let first = VirtualIno::directory(top.slot()).number();
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key()).unwrap();
         assert_eq!(
-            fs.tenant_number(fs.inodes.virtual_ino(by_key)),
+            fs.access.tenant_number(fs.inodes.virtual_ino(by_key)),
             Some(fs.store.home_of(top).unwrap().number)
         );
     }

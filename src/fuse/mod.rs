@@ -2,6 +2,7 @@
 //!
 //! `Fs` is thin: `dispatch` hands each request to the folder that holds its group of operations.
 
+mod access;
 #[cfg(feature = "failpoints")]
 mod at_rest;
 mod caller;
@@ -38,9 +39,9 @@ use std::time::Duration;
 
 use crate::config::MountSettings;
 use crate::control::removals::Removals;
-use crate::os::mountinfo;
 use crate::store::{NodeId, Store};
 use crate::workers::Workers;
+use access::AccessControl;
 use identify::Idmap;
 use inodes::Inodes;
 use inodes::virtual_ino::VirtualIno;
@@ -106,6 +107,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
     held: Arc<HeldRequests>,
@@ -126,18 +128,5 @@ tables!(Fs {
     added_loops, deferred, aliases, channels, streams, stand_in, backings, held, locked, retries, gate,
     writes, opens, workers, cache, inodes, store
 } except {
-    view, lookups, settings, removals
+    access, view, lookups, settings, removals
 });
-
-impl Fs {
-    /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
-    fn is_read_only(&self) -> bool {
-        let mut mounts = mountinfo::read().unwrap_or_default();
-        mounts.retain(|mount| mount.is_of(self.store.path()));
-        if mounts.is_empty() { self.began_read_only() } else { mounts.iter().all(|mount| mount.is_read_only) }
-    }
-
-    fn began_read_only(&self) -> bool {
-        self.settings.kernel_options.iter().any(|option| option == "ro")
-    }
-}

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use fuser::{Config, MountOption, Session, SessionACL};
 
+use super::access::AccessControl;
 use super::event_loops::{self, Loops};
 use super::identify::Idmap;
 use super::in_hand::Dispatcher;
@@ -199,6 +200,7 @@ impl Fs {
         let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
         let view =
             NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
+        let access = AccessControl::new(&store, &settings, &inodes, &view);
 
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
@@ -214,6 +216,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            access,
             view,
             lookups,
             held,

@@ -13,8 +13,8 @@ use fuser::{FileType, INodeNo};
 use crate::control::load_ioctls;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
+use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::require;
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::{Handles, Pace};
 use crate::store::NodeId;
@@ -47,7 +47,7 @@ impl Fs {
         let lend = |id| {
             self.store.lend_value(id, opener, through, |file: &File, attr| {
                 self.opens.spare_descriptors(who, file)?;
-                self.may_access(&credentials, id, file, attr, READ)
+                self.access.may_access(&credentials, id, file, attr, READ)
             })
         };
         let (mut results, mut files) = (vec![Err(libc::EAGAIN); batch.keys.len()], Vec::new());
@@ -82,7 +82,7 @@ impl Fs {
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }
-        require(&credentials, SEARCH, &attr, self.access_list(who, dir)?)?;
+        require(&credentials, SEARCH, &attr, self.access.access_list(who, dir)?)?;
         Ok((dir, credentials))
     }
 

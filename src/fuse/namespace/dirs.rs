@@ -17,9 +17,9 @@
 
 use std::sync::Arc;
 
-use super::access::NewMode;
-use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::{NamedEntry, RequestName};
+use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -79,20 +79,20 @@ impl Fs {
         what: &NewEntry,
         mode: NewMode,
     ) -> Result<TimedAttr> {
-        let at = self.named_by_path(name)?;
+        let at = self.access.named_by_path(name)?;
         if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
                 Kind::NotPermitted,
                 "only regular files, symbolic links and directories can be created",
             ));
         }
-        let (owner, names) = (self.new_owner(who, at.dir, mode)?, [&at]);
+        let (owner, names) = (self.access.new_owner(who, at.dir, mode)?, [&at]);
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
         self.store.give_way(at.dir, &at.name)?;
         self.view.refuse_taken(&at)?;
         let id = match what {
-            NewEntry::Directory => owner.make_dir(self, who.tid, &at)?,
+            NewEntry::Directory => self.access.make_dir(&owner, who.tid, &at)?,
             NewEntry::Symlink(target) => self.store.make_symlink(at.dir, &at.name, target, owner.owner)?,
             NewEntry::Node => {
                 let mut staged =
@@ -123,7 +123,7 @@ impl Fs {
 
     /// UNLINK. What is being written under the name is discarded with it. A staged value exists only for callers that see it.
     pub(crate) fn unlink(&self, who: Caller, name: &RequestName) -> Result<()> {
-        let NamedEntry { at, by_key } = self.named(who, name)?;
+        let NamedEntry { at, by_key } = self.access.named(who, name)?;
         let names = [&at];
         let _name = self.lock_names(&names, None);
         let written = self.writes.at(at.dir, &*at.name);
@@ -132,7 +132,7 @@ impl Fs {
         // The key first, since nothing has happened yet when it is refused.
         if let Some(id) = self.store.child(at.dir, &at.name) {
             if is_unchecked {
-                self.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
+                self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
             self.store.unlink(at.dir, &at.name)?;
             if by_key {
@@ -142,7 +142,7 @@ impl Fs {
         } else if written.iter().all(|writing| writing.visibility(who) == Visibility::Hidden) {
             return Err(Error::no_key());
         } else if is_unchecked {
-            self.check_sticky_staged(who, at.dir, &written)?;
+            self.access.check_sticky_staged(who, at.dir, &written)?;
         }
         written.iter().for_each(|writing| self.discard(writing));
         self.note_put_ended(&at);
@@ -152,7 +152,7 @@ impl Fs {
 
     /// RMDIR. A caller that has listed the directory means all that is in it, as `rm -rf` does, so what was hidden from it is discarded.
     pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
-        let at = self.named_by_path(name)?;
+        let at = self.access.named_by_path(name)?;
         self.inodes.adopt_name(at.dir, &at.name);
         let id = self.store.child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {

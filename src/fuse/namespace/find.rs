@@ -1,11 +1,11 @@
 //! The ioctl on `by-key` that finds keys without counting hits or misses. A look-up cannot serve a client that only wants to touch
 //! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
 
-use super::access::require;
-use super::batch_caller::BatchCaller;
 use crate::control::find_ioctl::FindBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
+use crate::fuse::access::batch_caller::BatchCaller;
+use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::schedule::repeat;
@@ -20,7 +20,7 @@ impl Fs {
         argument: &[u8],
     ) -> Result<Vec<u8>> {
         let batch = FindBatch::parse(argument)?;
-        let tenant = self.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        let tenant = self.access.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
         let caller = BatchCaller::new(who, tenant);
         // ESTALE means that the key was deleted meanwhile.
         let errno = |e: Error| if e.kind() == Kind::Stale { libc::ENOENT } else { e.errno() };
@@ -32,14 +32,14 @@ impl Fs {
     /// a use those of an open for reading.
     fn find_key(&self, caller: &BatchCaller, key: &[u8], is_use: bool) -> Result<bool> {
         let who = caller.who;
-        let id = self.node_in_batch(caller, key)?;
+        let id = self.access.node_in_batch(caller, key)?;
         if self.store.has_expired(id) {
             return Err(Error::no_key());
         }
         if !self.store.capacity().is_known_reader(id, &caller.credentials) {
             let attr = self.view.attr_of(id, who)?.attr;
             if is_use {
-                require(&caller.credentials, READ, &attr, self.access_list(who, id)?)?;
+                require(&caller.credentials, READ, &attr, self.access.access_list(who, id)?)?;
             }
         }
         if is_use {

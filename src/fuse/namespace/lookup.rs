@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fuser::{FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
 
-use super::entry::RequestName;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::kernel_cache::longest_ttl;
@@ -35,7 +35,7 @@ impl Fs {
             Inode::Node(dir) => self.lookup_in(who, EntryName { dir, name }, CACHE_TTL, reply),
             Inode::Virtual(v) if v.is_by_key() => {
                 self.cache.note_name_by_key(parent, &name);
-                match self.entry_by_key(who, v, &name, SEARCH) {
+                match self.access.entry_by_key(who, v, &name, SEARCH) {
                     Ok(at) => self.lookup_in(who, at, NO_CACHE, reply),
                     Err(e) => reply.answer(Err(e)),
                 }
@@ -118,8 +118,9 @@ impl Fs {
         };
         let at = EntryName::new(dir, name);
         // The kernel would refuse the inode without telling the daemon, and the caller's next lookup would find it.
-        let may_open =
-            |own: &PendingWrite, flags| self.may_use(who, own.node, own.file.ignoring_data(), flags).is_ok();
+        let may_open = |own: &PendingWrite, flags| {
+            self.access.may_use(who, own.node, own.file.ignoring_data(), flags).is_ok()
+        };
         let flags = if let Call::Open(flags) = call { flags } else { Flags(libc::O_RDONLY) };
         if let Some(own) = self.retries.reserved(who).filter(|own| own.place() == at && may_open(own, flags))
         {

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
-use super::by_key::listed_name;
 use crate::error::Result;
+use crate::fuse::access::by_key::listed_name;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::fuse::reply::{TimedAttr, errno, kind_of, negative};
@@ -131,7 +131,7 @@ impl Fs {
                 (id, self.inodes.number(above.unwrap_or(self.inodes.top())), self.note_listing(who, id))
             }
             Inode::Virtual(v) if v.is_by_key() => {
-                let keys = self.pathless_keys(v)?;
+                let keys = self.access.pathless_keys(v)?;
                 self.store.note_listed(keys);
                 // No change of these keys is noted, so the kernel must keep no listing of them.
                 self.cache.spoil_listing(ino);

@@ -45,9 +45,9 @@ use std::sync::Arc;
 
 use fuser::RenameFlags;
 
-use super::entry::RequestName;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -75,8 +75,8 @@ impl Fs {
         new: &RequestName,
         flags: RenameFlags,
     ) -> Result<Vec<Invalidation>> {
-        let (from, to) = (self.named(who, old)?, self.named(who, new)?);
-        self.movable_by_key(&from, &to)?;
+        let (from, to) = (self.access.named(who, old)?, self.access.named(who, new)?);
+        self.access.movable_by_key(&from, &to)?;
         let how = match flags {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
@@ -116,7 +116,7 @@ impl Fs {
         }
         if how != RenameHow::Exchange {
             self.refuse_unfinished(target)?;
-            self.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
+            self.access.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
         }
         let is_directory = source.is_some_and(|id| self.store.is_directory(id));
         if how == RenameHow::NoReplace {

@@ -1,11 +1,11 @@
 //! The two ways to a retention: the attribute `user.fencefs.retain` of one file, and the ioctl on `by-key` for a whole prompt.
 
-use super::access::require;
-use super::batch_caller::BatchCaller;
 use crate::control::permission::read_only;
 use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
+use crate::fuse::access::batch_caller::BatchCaller;
+use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::schedule::repeat;
@@ -46,10 +46,10 @@ impl Fs {
     ) -> Result<Vec<u8>> {
         let batch = RetainBatch::parse(argument)?;
         // Engines make this call too often to read the table of mounts each time.
-        if self.began_read_only() && self.is_read_only() {
+        if self.access.began_read_only() && self.access.is_read_only() {
             return Err(read_only());
         }
-        let tenant = self.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        let tenant = self.access.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
         let caller = BatchCaller::new(who, tenant);
         let mut errno = 0;
         Ok(batch.answer(batch.keys.iter().map(|key| {
@@ -69,7 +69,7 @@ impl Fs {
     /// Needs the permissions that the kernel asks of whoever sets the attribute.
     fn retain_key(&self, caller: &BatchCaller, key: &[u8], seconds: u32) -> Result<()> {
         let who = caller.who;
-        let id = self.node_in_batch(caller, key)?;
+        let id = self.access.node_in_batch(caller, key)?;
         if seconds > 0 && self.prolong_retention(caller, id, seconds)? {
             return Ok(());
         }
@@ -77,7 +77,7 @@ impl Fs {
         if attr.kind != fuser::FileType::RegularFile {
             return Err(Error::no_key());
         }
-        require(&caller.credentials, WRITE, &attr, self.access_list(who, id)?)?;
+        require(&caller.credentials, WRITE, &attr, self.access.access_list(who, id)?)?;
         self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
         // The short way notes the caller as a reader. If it fails, the next touch reads the record instead.
         if seconds > 0
@@ -93,8 +93,8 @@ impl Fs {
     fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
         let is_plain = || self.view.written_for(id).is_empty();
         let may_write = |file: &_, attr| {
-            if self.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
-                return self.may_access(&caller.credentials, id, file, attr, WRITE);
+            if self.access.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
+                return self.access.may_access(&caller.credentials, id, file, attr, WRITE);
             }
             // A chat's turn also touches its keys, which then needs no second look at their records.
             self.store.capacity().set_known_reader(id, Some(&caller.credentials));

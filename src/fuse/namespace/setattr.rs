@@ -27,9 +27,9 @@ use std::time::Duration;
 
 use fuser::{Errno, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
 
-use super::access::{read_acl, write_acl};
-use super::set_id;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::permissions::{read_acl, write_acl};
+use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{KEPT_ACCESS, Subject};
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -174,7 +174,7 @@ impl Fs {
             Subject::Staged(writing) if !writing.integrity.is_published() => Some(Arc::clone(writing)),
             _ => None,
         };
-        self.note_closing_directory(id, &set)?;
+        self.access.note_closing_directory(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
             // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
             let attr = self.view.attr_of(id, who)?.attr;

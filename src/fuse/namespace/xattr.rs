@@ -28,12 +28,12 @@ use std::sync::Arc;
 
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
-use super::access::KEPT_DEFAULT;
-use super::group_directories::GROUP_DIRECTORIES;
-use super::set_id;
 use super::setattr::UNCHANGED;
 use crate::control::stand_in::Attribute;
 use crate::error::{Error, Kind, Result};
+use crate::format::layout::GROUP_DIRECTORIES;
+use crate::fuse::access::permissions::KEPT_DEFAULT;
+use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
 use crate::fuse::reply::{Answer, errno};
@@ -150,7 +150,7 @@ impl Fs {
             KEEP_DIRECTORIES if self.store.is_tenant_dir(id) => {
                 u8::from(self.store.keeps_directories(id)?).to_string()
             }
-            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => return self.group_directories(id),
+            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => return self.access.group_directories(id),
             _ if self.is_top(id) => return Err(unset()),
             TTL if !self.store.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
             PIN => self.store.identity(id).map(|_| u8::from(self.store.is_pinned(id)))?.to_string(),
@@ -202,7 +202,7 @@ impl Fs {
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
             KEEP_DIRECTORIES => self.store.set_keeps_directories(id, parse_switch(name, value)?),
-            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => self.set_group_directories(id, value),
+            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => self.access.set_group_directories(id, value),
             "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
             PIN => {
                 let pinned = parse_switch(name, value)?;

@@ -9,10 +9,10 @@ use super::opened::OpenedFile;
 use super::overwrite::Value;
 use super::pending_write::Writes;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::{NamedEntry, RequestName};
+use crate::fuse::access::permissions::NewMode;
 use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::locked_dirs::Locked;
-use crate::fuse::namespace::access::NewMode;
-use crate::fuse::namespace::entry::{NamedEntry, RequestName};
 use crate::fuse::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
@@ -34,7 +34,7 @@ impl Fs {
     ) {
         let (who, plan) = (locked.who, self.plan_locked(locked));
         let run = move |fs: &Arc<Fs>, reply: &_| {
-            fs.create_in(Opening { who, flags, reply }, &fs.named(who, &name)?, mode)
+            fs.create_in(Opening { who, flags, reply }, &fs.access.named(who, &name)?, mode)
         };
         self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, send);
     }
@@ -79,9 +79,9 @@ impl Fs {
             self.view.refuse_beside(&written, at)?;
         }
         // The kernel knows of no such file, and has checked no permission.
-        written
-            .first()
-            .map_or(Ok(()), |first| self.may_use(who, first.node, first.file.ignoring_data(), flags))?;
+        written.first().map_or(Ok(()), |first| {
+            self.access.may_use(who, first.node, first.file.ignoring_data(), flags)
+        })?;
         let created =
             written.iter().filter(|w| w.is_created() && !w.decide(rules::is_second_put, who, flags));
         let verdicts: Vec<_> =
@@ -94,7 +94,7 @@ impl Fs {
         }
         // Only now: what could not be joined may have been published this very moment.
         if let Some(id) = self.store.child(at.dir, &at.name) {
-            self.value(id)?.map_or(Ok(()), |value| self.may_use(who, id, &value.file, flags))?;
+            self.value(id)?.map_or(Ok(()), |value| self.access.may_use(who, id, &value.file, flags))?;
             return self.open_entry(op, id);
         }
         if let Some(made) = with(Verdict::StageOnInode).and_then(|id| self.opens.node(id)) {
@@ -109,10 +109,11 @@ impl Fs {
                 self.stage_replacement(who, &Value::of(first.node, first.file.ignoring_data())?, at)?
             }
             None => {
-                let mut staged = self.new_owner(who, at.dir, mode)?.stage(|owner| match is_temporary {
-                    true => self.store.stage_temporary(at.dir, &at.name, owner),
-                    false => self.store.stage(at.dir, &at.name, RecordKind::File, owner),
-                })?;
+                let mut staged =
+                    self.access.new_owner(who, at.dir, mode)?.stage(|owner| match is_temporary {
+                        true => self.store.stage_temporary(at.dir, &at.name, owner),
+                        false => self.store.stage(at.dir, &at.name, RecordKind::File, owner),
+                    })?;
                 self.opens.spare_descriptors(who, staged.file())?;
                 staged.opener = self.opens.processes.opener(who);
                 // Another process may create it too, and be faster.

@@ -87,8 +87,8 @@ use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
+use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::set_id;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
 use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
@@ -128,7 +128,7 @@ impl Fs {
         let next = self.value(self.store.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
         if rules::reads_successor(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
-            self.may_use(op.who, next.node, &next.file, op.flags)?;
+            self.access.may_use(op.who, next.node, &next.file, op.flags)?;
         }
         Ok(next)
     }
@@ -334,7 +334,7 @@ impl Fs {
             if !self.store.is_directory(now)
                 && let Ok(Some(file)) = self.store.attribute_file(now)
             {
-                self.may_use(op.who, now, &file, op.flags)?;
+                self.access.may_use(op.who, now, &file, op.flags)?;
             }
             checked = vec![Some(now), self.store.overwritten_by(now)];
         }

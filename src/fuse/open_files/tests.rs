@@ -11,9 +11,9 @@ use super::handles::{OpenReply, Opening};
 use super::opened::OpenedFile;
 use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::RequestName;
+use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::NewMode;
-use crate::fuse::namespace::entry::RequestName;
 use crate::fuse::schedule::repeat;
 use crate::fuse::tests::quiet;
 use crate::fuse::writes::Flags;
@@ -166,7 +166,7 @@ const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
     let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
     let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
-    let made = fs.create_in(op, &fs.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
+    let made = fs.create_in(op, &fs.access.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
     let made = Arc::clone(&made.unwrap().handle.open);
     (&**made.file.awaited()).write_all(b"half").unwrap();
     made

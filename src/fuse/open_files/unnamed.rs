@@ -33,10 +33,10 @@ use super::handles::{OpenReply, Opening};
 use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::RequestName;
+use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
 use crate::fuse::locked_dirs::Locked;
-use crate::fuse::namespace::access::NewMode;
-use crate::fuse::namespace::entry::RequestName;
 use crate::fuse::reply::Answer;
 use crate::fuse::schedule::{Plan, RunOn, send};
 use crate::fuse::writes::state::{Action, Event, InodeUse, Origin};
@@ -68,7 +68,7 @@ impl Fs {
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
         let dir = self.inodes.node(dir)?;
         let staged =
-            self.new_owner(op.who, dir, mode)?.stage(|owner| self.store.stage_unnamed(dir, owner))?;
+            self.access.new_owner(op.who, dir, mode)?.stage(|owner| self.store.stage_unnamed(dir, owner))?;
         self.opens.spare_descriptors(op.who, staged.file())?;
         let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
         writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
@@ -104,7 +104,7 @@ impl Fs {
         // No removal makes it wait under the directory's lock: one that has begun has cancelled the file.
         let plan = Plan { on: RunOn::Pool, ..self.plan_names(locked, &[&new]) };
         let run = move |fs: &Arc<Fs>, _: &_| {
-            fs.link_unnamed(who, &writing, &fs.named_by_path(&new)?)?;
+            fs.link_unnamed(who, &writing, &fs.access.named_by_path(&new)?)?;
             fs.view.entry_of(who, id)
         };
         self.schedule(plan, reply, run, send);

@@ -14,14 +14,15 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::Fs;
+use super::access::entry::RequestName;
 use super::caller::Caller;
-use super::namespace::entry::RequestName;
 use super::writes::EntryName;
 use super::writes::ticket::Call;
 use crate::control::stand_in::{Asked, Subject, Treatment, treatment};
 use crate::error::Result;
 use crate::os::kernel::{self, Feature};
 use crate::store::NodeId;
+
 pub(super) use subject::About;
 
 /// How many created names are remembered. A program unlinks its temporary file right after the write has failed.
@@ -69,7 +70,7 @@ impl Fs {
     /// Notes the name of a CREATE. Its unlink need not wait, or the clean-up after each refused put would.
     pub(crate) fn note_created(&self, who: Caller, name: &RequestName) {
         if let Some(stand_in) = &self.stand_in
-            && let Ok(entry) = self.named(who, name)
+            && let Ok(entry) = self.access.named(who, name)
         {
             stand_in.created.lock().put((entry.at.dir, entry.at.name), ());
         }
@@ -113,7 +114,7 @@ impl Fs {
     /// The entry of this name, if a stand-in has seen it created and now lacks it.
     fn refused_put(&self, who: Caller, name: &RequestName) -> Option<EntryName> {
         let stand_in = self.stand_in.as_ref()?;
-        let at = self.named(who, name).ok()?.at;
+        let at = self.access.named(who, name).ok()?.at;
         let was_created = stand_in.created.lock().contains(&(at.dir, at.name.clone()));
         (was_created && self.subject_in_stand_in(who, About::Name(name)) == Subject::Unseen).then_some(at)
     }

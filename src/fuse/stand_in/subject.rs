@@ -4,8 +4,8 @@ use fuser::INodeNo;
 
 use crate::config::TenantEviction;
 use crate::control::stand_in::Subject;
+use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::entry::RequestName;
 use crate::fuse::{Fs, Inode};
 use crate::key::{RecordKind, Tenant};
 use crate::store::ROOT;
@@ -57,7 +57,7 @@ impl Fs {
 
     /// During a scan this reads the drive, also on the event loop. Another loop takes over if the read is slow.
     fn is_protected(&self, who: Caller, name: &RequestName, kind: RecordKind) -> bool {
-        let Ok(entry) = self.named(who, name) else { return false };
+        let Ok(entry) = self.access.named(who, name) else { return false };
         self.store.protects(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
@@ -82,7 +82,7 @@ impl Fs {
         match self.inodes.inode(ino) {
             Inode::Node(ROOT) => None,
             Inode::Node(id) => Some(self.store.home_of(id).ok()?.tenant.clone()),
-            Inode::Virtual(v) => self.tenant_of_scope(v).ok()?,
+            Inode::Virtual(v) => self.access.tenant_of_scope(v).ok()?,
         }
     }
 }

@@ -34,8 +34,8 @@ use super::feed_readers::Reader;
 use crate::control::feed::{Backlog, eviction_line, removal_line};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
+use crate::fuse::access::permissions::guard;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::guard;
 use crate::key::{RecordKind, Tenant};
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::calling_thread::has_signal;
@@ -163,7 +163,7 @@ impl Fs {
         let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
-            let acl = self.access_list(daemon, id);
+            let acl = self.access.access_list(daemon, id);
             if acl.is_err() || self.store.has_acls() && !self.store.is_named(id) {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;

@@ -63,14 +63,6 @@ fn no_such_file() -> Error {
 }
 
 impl Fs {
-    pub(crate) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
-        if v.scope == 0 {
-            Ok(self.settings.tenant.clone())
-        } else {
-            self.store.tenant_in_slot(v.scope).map(Some)
-        }
-    }
-
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
     pub(crate) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
         let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.node_in_slot(v.scope) };
@@ -78,7 +70,7 @@ impl Fs {
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
             VirtualFile::Directory => (FileType::Directory, 0o555),
-            VirtualFile::ByKey => return self.by_key_attr(v),
+            VirtualFile::ByKey => return self.access.by_key_attr(v),
             VirtualFile::Socket => {
                 let attr = Attr { mode: 0o666, ..Attr::default() };
                 return super::reply::plain(self.inodes.virtual_ino(v), FileType::Socket, &attr);
@@ -120,7 +112,7 @@ impl Fs {
 
     /// by-key belongs to a tenant, the fleet to the whole mount.
     fn is_there(&self, v: VirtualIno) -> bool {
-        let of_tenant = matches!(self.tenant_of_scope(v), Ok(Some(_)));
+        let of_tenant = matches!(self.access.tenant_of_scope(v), Ok(Some(_)));
         match v.what {
             VirtualFile::ByKey => of_tenant,
             VirtualFile::Fleet => !of_tenant,
@@ -156,7 +148,7 @@ impl Fs {
     }
 
     fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool) -> Result<FileHandle> {
-        let tenant = || self.tenant_of_scope(v);
+        let tenant = || self.access.tenant_of_scope(v);
         let text = match v.what {
             VirtualFile::Events => return self.open_feed(who, tenant()?).map(FileHandle),
             VirtualFile::Control => None,
@@ -220,7 +212,7 @@ impl Fs {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's own file speaks of it alone; of one that is gone there is nothing to say.
-                let status = || fs.tenant_of_scope(v).and_then(|t| fs.status_text(t.as_ref()));
+                let status = || fs.access.tenant_of_scope(v).and_then(|t| fs.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
                 fs.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
             }
@@ -340,13 +332,13 @@ impl Fs {
     ) -> Result<Vec<u8>> {
         let who = who.identified();
         let restrictions =
-            Restrictions { is_confined: self.is_confined(who, v), is_read_only: self.is_read_only() };
+            Restrictions { is_confined: self.is_confined(who, v), is_read_only: self.access.is_read_only() };
         ioctl::execute(&self.removals, &self.asker(who, v)?, restrictions, command, argument)
     }
 
     /// Who asks, through this control file.
     pub(crate) fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
-        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.tenant_of_scope(v)? })
+        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_scope(v)? })
     }
 }

@@ -50,8 +50,9 @@ use std::borrow::Cow;
 
 use fuser::{FileAttr, FileType};
 
-use super::access::require;
+use super::AccessControl;
 use super::entry::{NamedEntry, RequestName};
+use super::permissions::require;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
@@ -69,7 +70,7 @@ use crate::store::NodeId;
 const MAX_LISTED_BYTES: usize = 3944;
 
 /// The name under which a key is listed, unless that is too long.
-pub(super) fn listed_name(key: &[u8]) -> Option<Cow<'_, [u8]>> {
+pub(crate) fn listed_name(key: &[u8]) -> Option<Cow<'_, [u8]>> {
     Some(percent::encode_entry(key).into_bytes())
         .filter(|name| name.len() <= MAX_LISTED_BYTES)
         .map(Cow::Owned)
@@ -79,7 +80,7 @@ fn no_name() -> Error {
     Error::new(Kind::NotFound, "no key has this name")
 }
 
-impl Fs {
+impl AccessControl {
     /// The entry that a change is about; [`Kind::NotPermitted`] where there is none to be changed.
     pub(crate) fn named(&self, who: Caller, name: &RequestName) -> Result<NamedEntry> {
         Ok(match self.inodes.inode(name.parent) {
@@ -97,7 +98,7 @@ impl Fs {
     }
 
     /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
-    pub(super) fn entry_by_key(
+    pub(crate) fn entry_by_key(
         &self,
         who: Caller,
         v: VirtualIno,
@@ -130,7 +131,7 @@ impl Fs {
     }
 
     /// Refuses to move a key that has a path by its `by-key` name: the kernel would take the entry at the path for what it was.
-    pub(super) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
+    pub(crate) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
         let has_path = |it: &NamedEntry| it.by_key && self.store.governing(it.at.dir) == it.at.dir;
         let is_dir = |it: &NamedEntry| {
             self.store.child(it.at.dir, &it.at.name).is_some_and(|id| self.store.is_directory(id))
@@ -147,13 +148,6 @@ impl Fs {
         Ok(())
     }
 
-    /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
-    pub(crate) fn entry_appeared(&self, named: &NamedEntry) {
-        if named.by_key {
-            self.cache.forget_name(named.at.dir, named.at.name.clone());
-        }
-    }
-
     /// Attributes of `by-key`: who may use the tenant's directory may use it.
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
@@ -167,7 +161,16 @@ impl Fs {
     }
 
     /// The directory of the tenant's pathless keys.
-    pub(in crate::fuse) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
+    pub(crate) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
         self.store.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
+    }
+}
+
+impl Fs {
+    /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
+    pub(crate) fn entry_appeared(&self, named: &NamedEntry) {
+        if named.by_key {
+            self.cache.forget_name(named.at.dir, named.at.name.clone());
+        }
     }
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use fuser::{FileAttr, FileType};
 
+use super::AccessControl;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -19,7 +19,7 @@ use crate::os::{self, XattrMode};
 use crate::store::{NodeId, Owner, Staged};
 
 /// The attribute of a directory's record that keeps its default ACL.
-pub(super) const KEPT_DEFAULT: &str = "user.fencefs.dacl";
+pub(crate) const KEPT_DEFAULT: &str = "user.fencefs.dacl";
 
 /// The mode that a caller asks for something new.
 #[derive(Clone, Copy)]
@@ -43,29 +43,13 @@ impl NewOwner {
         let staged = stage(self.owner)?;
         write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
     }
-
-    /// Makes a directory for thread `tid`.
-    pub(super) fn make_dir(&self, fs: &Fs, tid: u32, at: &EntryName) -> Result<NodeId> {
-        let (store, mode) = (&fs.store, self.owner.mode | self.inherited_bits);
-        let owner = Owner { mode: mode | fs.group_bits(at.dir, mode)?, ..self.owner };
-        let id = store.make_dir_for(tid, at.dir, &at.name, owner)?;
-        step!("mkdir.unnoted");
-        if self.default.is_some() {
-            let access = self.access.clone().map(|acl| acl.with_mode(owner.mode));
-            store.change_attributes(id, |file| {
-                write_acl(file, KEPT_ACCESS, access.as_ref())?;
-                write_acl(file, KEPT_DEFAULT, self.default.as_ref())
-            })?;
-        }
-        Ok(id)
-    }
 }
 
-pub(super) fn read_acl(file: &File, name: &str) -> Result<Option<Acl>> {
+pub(crate) fn read_acl(file: &File, name: &str) -> Result<Option<Acl>> {
     os::xattr_get(file, name, MAX_VALUE_BYTES)?.map(|value| Acl::parse(&value)).transpose()
 }
 
-pub(super) fn write_acl(file: &File, name: &str, acl: Option<&Acl>) -> Result<()> {
+pub(crate) fn write_acl(file: &File, name: &str, acl: Option<&Acl>) -> Result<()> {
     acl.map_or(Ok(()), |acl| os::xattr_set(file, name, &acl.encode(), XattrMode::Set))
 }
 
@@ -83,7 +67,7 @@ pub(crate) fn require(who: &Credentials, wants: u32, attr: &FileAttr, acl: Optio
     Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow this access"))
 }
 
-impl Fs {
+impl AccessControl {
     /// Owner and mode of something that the caller makes in a directory. A default ACL there takes the place of the umask.
     pub(crate) fn new_owner(
         &self,
@@ -113,7 +97,7 @@ impl Fs {
     }
 
     /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
-    pub(super) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
+    pub(crate) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
         if who.credentials().may_take(guard(&self.view.attr_of(dir, who)?.attr, None), owner) {
             return Ok(());
         }
@@ -121,7 +105,7 @@ impl Fs {
     }
 
     /// Applies the sticky bit of `dir` to staged files, whose owner the kernel may not know.
-    pub(super) fn check_sticky_staged(
+    pub(crate) fn check_sticky_staged(
         &self,
         who: Caller,
         dir: NodeId,
@@ -148,5 +132,21 @@ impl Fs {
         let attr = self.view.value_attr(id, attr, true);
         let acl = if self.store.has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
         require(who, wants, &attr, acl)
+    }
+
+    /// Makes a directory for thread `tid`.
+    pub(crate) fn make_dir(&self, new: &NewOwner, tid: u32, at: &EntryName) -> Result<NodeId> {
+        let mode = new.owner.mode | new.inherited_bits;
+        let owner = Owner { mode: mode | self.group_bits(at.dir, mode)?, ..new.owner };
+        let id = self.store.make_dir_for(tid, at.dir, &at.name, owner)?;
+        step!("mkdir.unnoted");
+        if new.default.is_some() {
+            let access = new.access.clone().map(|acl| acl.with_mode(owner.mode));
+            self.store.change_attributes(id, |file| {
+                write_acl(file, KEPT_ACCESS, access.as_ref())?;
+                write_acl(file, KEPT_DEFAULT, new.default.as_ref())
+            })?;
+        }
+        Ok(id)
     }
 }

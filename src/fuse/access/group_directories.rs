@@ -14,9 +14,9 @@
 //!
 //! If a chmod or chown takes a directory away from the group, fencefs changes the value from `all` to `new`.
 
+use super::AccessControl;
 use crate::error::{Error, Kind, Result};
-pub(super) use crate::format::layout::GROUP_DIRECTORIES;
-use crate::fuse::Fs;
+use crate::format::layout::GROUP_DIRECTORIES;
 use crate::store::{NodeId, ROOT, SetAttr};
 
 const OFF: &[u8] = b"off";
@@ -27,13 +27,13 @@ const ALL: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
 const OPEN: u32 = libc::S_ISGID | libc::S_IRWXG;
 
-impl Fs {
+impl AccessControl {
     /// The attribute's value in the tenant of a node.
-    pub(super) fn group_directories(&self, id: NodeId) -> Result<Vec<u8>> {
+    pub(crate) fn group_directories(&self, id: NodeId) -> Result<Vec<u8>> {
         Ok(self.store.tenant_attribute(id, GROUP_DIRECTORIES)?.unwrap_or_else(|| OFF.into()))
     }
 
-    pub(super) fn set_group_directories(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
+    pub(crate) fn set_group_directories(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
         if ![OFF, NEW, ALL].contains(&value) {
             return Err(Error::new(Kind::Invalid, format!("{GROUP_DIRECTORIES} must be off, new or all")));
         }
@@ -48,7 +48,7 @@ impl Fs {
     }
 
     /// Withdraws [`ALL`] before a change that takes a directory from its group.
-    pub(super) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
+    pub(crate) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & OPEN != OPEN);
         if (!closes && set.gid.is_none()) || id == ROOT || !self.store.is_directory(id) {
             return Ok(());

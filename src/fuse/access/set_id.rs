@@ -16,7 +16,7 @@ pub(crate) fn changed_by(who: Caller, mode: u32, gid: u32) -> u32 {
 }
 
 /// What is left of it once this caller has set an ACL: who is not of the file's group gives nobody its privileges.
-pub(super) fn shared_by(who: Caller, mode: u32, gid: u32) -> u32 {
+pub(crate) fn shared_by(who: Caller, mode: u32, gid: u32) -> u32 {
     if mode & libc::S_ISGID == 0 || who.with_host_ids().uid == 0 || who.credentials().is_member(gid) {
         mode
     } else {

@@ -3,15 +3,15 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use super::AccessControl;
 use crate::error::{Error, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::key::{Key, Tenant};
 use crate::os::access::{Credentials, SEARCH};
 use crate::store::NodeId;
 
 /// The caller of one ioctl on a tenant's `by-key`.
-pub(super) struct BatchCaller {
+pub(crate) struct BatchCaller {
     pub(crate) who: Caller,
     pub(crate) credentials: Arc<Credentials>,
     tenant: Tenant,
@@ -26,9 +26,9 @@ impl BatchCaller {
     }
 }
 
-impl Fs {
+impl AccessControl {
     /// The node of a key, if the caller may search the directories above it.
-    pub(super) fn node_in_batch(&self, caller: &BatchCaller, key: &[u8]) -> Result<NodeId> {
+    pub(crate) fn node_in_batch(&self, caller: &BatchCaller, key: &[u8]) -> Result<NodeId> {
         let (dir, name) = self.store.place_of_key(&caller.tenant, &Key::new(key)?)?;
         if caller.entered.get() != Some(dir) {
             self.may_enter(caller.who, dir, SEARCH)?;

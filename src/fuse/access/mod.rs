@@ -1,0 +1,78 @@
+//! `AccessControl` finds the entry and the tenant that a request names, and checks the permissions that the
+//! kernel has not.
+//! It also gives new files their owner.
+//! It owns no state.
+//! It may call the room `NodeView`.
+
+pub(super) mod batch_caller;
+pub(super) mod by_key;
+pub(super) mod entry;
+mod group_directories;
+pub(super) mod permissions;
+pub(super) mod set_id;
+
+use std::sync::Arc;
+
+use fuser::INodeNo;
+
+use crate::config::MountSettings;
+use crate::error::Result;
+use crate::fuse::Inode;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
+use crate::fuse::node_view::NodeView;
+use crate::key::Tenant;
+use crate::os::mountinfo;
+use crate::store::Store;
+
+/// Decides what a caller names, and whether the caller may use it.
+pub(super) struct AccessControl {
+    view: Arc<NodeView>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    store: Arc<Store>,
+}
+
+impl AccessControl {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        view: &Arc<NodeView>,
+    ) -> Arc<Self> {
+        Arc::new(AccessControl {
+            view: Arc::clone(view),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            store: Arc::clone(store),
+        })
+    }
+
+    pub(super) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
+        if v.scope == 0 {
+            Ok(self.settings.tenant.clone())
+        } else {
+            self.store.tenant_in_slot(v.scope).map(Some)
+        }
+    }
+
+    /// The number of the tenant whose keys an inode belongs to.
+    pub(super) fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
+        let node = match self.inodes.inode(ino) {
+            Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
+            _ => self.inodes.node(ino).ok()?,
+        };
+        self.store.home_of(node).ok().map(|home| home.number)
+    }
+
+    /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
+    pub(super) fn is_read_only(&self) -> bool {
+        let mut mounts = mountinfo::read().unwrap_or_default();
+        mounts.retain(|mount| mount.is_of(self.store.path()));
+        if mounts.is_empty() { self.began_read_only() } else { mounts.iter().all(|mount| mount.is_read_only) }
+    }
+
+    pub(super) fn began_read_only(&self) -> bool {
+        self.settings.kernel_options.iter().any(|option| option == "ro")
+    }
+}
