@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 
 use fuser::ReplyXattr;
 
-use super::Fs;
+use super::publisher::ValuePublisher;
+use crate::store::Store;
 use crate::tables::census::{Census, Sizes};
+use crate::workers::Workers;
 
 /// The attribute. Every inode has it, and its value is empty.
 pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
@@ -45,22 +47,31 @@ const TEMPORARY: [&str; 5] =
     ["fencefs-backing", "fencefs-misses", "fencefs-inherit", "fencefs-trash", "fencefs-walk"];
 
 /// Answers once the mount is at rest, or with ETIMEDOUT.
-pub(super) fn answer(fs: &Arc<Fs>, size: u32, reply: ReplyXattr) {
-    let fs = Arc::clone(fs);
-    let started = crate::sync::spawn(OWN_THREAD, move || match (comes_to_rest(&fs), size) {
-        (false, _) => reply.error(fuser::Errno::ETIMEDOUT),
-        (true, 0) => reply.size(0),
-        (true, _) => reply.data(&[]),
-    });
+pub(super) fn answer(
+    store: &Arc<Store>,
+    workers: &Arc<Workers>,
+    publisher: &Arc<ValuePublisher>,
+    size: u32,
+    reply: ReplyXattr,
+) {
+    let store = Arc::clone(store);
+    let workers = Arc::clone(workers);
+    let publisher = Arc::clone(publisher);
+    let started =
+        crate::sync::spawn(OWN_THREAD, move || match (comes_to_rest(&store, &workers, &publisher), size) {
+            (false, _) => reply.error(fuser::Errno::ETIMEDOUT),
+            (true, 0) => reply.size(0),
+            (true, _) => reply.data(&[]),
+        });
     if let Err(e) = started {
         log::warn!("cannot wait until the mount is at rest: {e}");
     }
 }
 
 /// Answers with the value of [`TABLES`].
-pub(super) fn answer_with_tables(fs: &Fs, size: u32, reply: ReplyXattr) {
+pub(super) fn answer_with_tables(root: &impl Census, size: u32, reply: ReplyXattr) {
     let mut sizes = Sizes::new();
-    fs.count_rows("fs", &mut sizes);
+    root.count_rows("fs", &mut sizes);
     let json = serde_json::to_vec(&sizes).unwrap_or_default();
     match size {
         0 => reply.size(json.len() as u32),
@@ -69,20 +80,20 @@ pub(super) fn answer_with_tables(fs: &Fs, size: u32, reply: ReplyXattr) {
     }
 }
 
-fn comes_to_rest(fs: &Arc<Fs>) -> bool {
+fn comes_to_rest(store: &Arc<Store>, workers: &Workers, publisher: &Arc<ValuePublisher>) -> bool {
     let deadline = Instant::now() + PATIENCE;
     if !all_threads_sleep_by(deadline) {
         return false;
     }
-    fs.publish_all_deferred();
-    fs.workers.settle(PATIENCE);
+    publisher.publish_all_deferred();
+    workers.settle(PATIENCE);
     for _ in 0..WATCH_ROUNDS {
-        fs.store.sample_writes();
+        store.sample_writes();
         if !all_threads_sleep_by(deadline) {
             return false;
         }
     }
-    fs.store.hasten_keeper();
+    store.hasten_keeper();
     all_threads_sleep_by(deadline)
 }
 

@@ -337,13 +337,14 @@ impl Filesystem for Dispatcher {
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
         let backlog = fs.store.backlog_of_rename(from.into(), to.into(), is_exchange);
         let mut plan = fs.plan_names(locked, &[&old, &new]);
-        let deferred = if is_exchange { None } else { fs.take_renamed(&mut plan, locked.who, from) };
+        let deferred =
+            if is_exchange { None } else { fs.publisher.take_renamed(&mut plan.after, locked.who, from) };
         let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Vec<_>>| match done {
             Ok(moved) => {
                 reply.ok();
                 moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
-                deferred.iter().for_each(|writing| fs.end_deferral(writing));
+                deferred.iter().for_each(|writing| fs.publisher.end_deferral(writing));
             }
             Err(e) => reply.error(errno(&e)),
         };
@@ -492,7 +493,7 @@ impl Filesystem for Dispatcher {
                 fs.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
                 // A writer that skips the page cache sends no GETXATTR. Another event loop takes its next request.
                 if offset == 0 && !fs.opens.is_passthrough() {
-                    fs.prepare_next_temporary();
+                    fs.publisher.prepare_next_temporary();
                 }
             }
             Inode::Virtual(v) => fs.write_virtual(fs.caller(req), v, fh, data, reply),
@@ -565,11 +566,8 @@ impl Filesystem for Dispatcher {
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsyncdir, About::Inode(ino));
-        let later = Arc::clone(&fs);
-        fs.on_pool(Work::Change, reply, move |_| {
-            later.publish_all_deferred();
-            later.store.sync_names()
-        });
+        let publisher = Arc::clone(&fs.publisher);
+        fs.on_pool(Work::Change, reply, move |_| publisher.sync_directories());
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -599,9 +597,9 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
         if name == super::at_rest::ATTRIBUTE {
-            return super::at_rest::answer(&fs, size, reply);
+            return super::at_rest::answer(&fs.store, &fs.workers, &fs.publisher, size, reply);
         } else if name == super::at_rest::TABLES {
-            return super::at_rest::answer_with_tables(&fs, size, reply);
+            return super::at_rest::answer_with_tables(&*fs, size, reply);
         }
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
@@ -611,7 +609,7 @@ impl Filesystem for Dispatcher {
         fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
         // The kernel asks for this before a first write, so the client is now busy copying its value.
         if name == CAPABILITY {
-            fs.prepare_next_temporary();
+            fs.publisher.prepare_next_temporary();
         }
     }
 

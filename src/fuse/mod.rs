@@ -23,6 +23,7 @@ mod namespace;
 mod node_view;
 mod open_files;
 mod passthrough;
+mod publisher;
 mod read_window;
 mod reply;
 mod schedule;
@@ -51,10 +52,10 @@ use locked_dirs::LockedDirs;
 use lookup_counts::LookupCounter;
 use node_view::NodeView;
 use open_files::cut_off::Aliases;
-use open_files::deferred::Deferred;
 use open_files::pending_write::Writes;
 use open_files::retried_lookups::Retries;
 use open_files::table::OpenFileTable;
+use publisher::ValuePublisher;
 use takeover::backings::Backings;
 use takeover::gate::Gate;
 use takeover::held::HeldRequests;
@@ -90,7 +91,6 @@ struct Fs {
     me: Weak<Fs>,
     /// The descriptors that added event loops read from.
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
-    deferred: Deferred,
     aliases: Aliases,
     channels: Channels,
     streams: Streams,
@@ -107,6 +107,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
@@ -125,8 +126,8 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, deferred, aliases, channels, streams, stand_in, backings, held, locked, retries, gate,
-    writes, opens, workers, cache, inodes, store
+    added_loops, aliases, channels, streams, stand_in, backings, publisher, held, locked, retries, gate,
+    opens, workers, cache, inodes, store
 } except {
-    access, view, lookups, settings, removals
+    access, view, lookups, writes, settings, removals
 });

@@ -23,6 +23,7 @@ use super::open_files::cut_off;
 use super::open_files::pending_write::Writes;
 use super::open_files::retried_lookups::Retries;
 use super::open_files::table::OpenFileTable;
+use super::publisher::ValuePublisher;
 use super::reply::report_errors_to;
 use super::takeover::backings::Backings;
 use super::takeover::gate::Gate;
@@ -201,11 +202,11 @@ impl Fs {
         let view =
             NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
         let access = AccessControl::new(&store, &settings, &inodes, &view);
+        let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
 
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
             added_loops: Default::default(),
-            deferred: Default::default(),
             aliases: Default::default(),
             channels: Default::default(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
@@ -216,6 +217,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            publisher,
             access,
             view,
             lookups,
@@ -248,7 +250,7 @@ impl Mount {
 
     /// Sets `--defer-temp-files`. Called before [`Mount::run`].
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {
-        self.fs.deferred.is_enabled.store(defers, Ordering::Relaxed);
+        self.fs.publisher.set_defers_temp_files(defers);
     }
 
     /// Turns lending on, or notes for the status why it is off. Called before [`Mount::run`].
@@ -479,7 +481,7 @@ impl Mount {
         }
         drop(over);
         fs.cache.disconnect();
-        fs.publish_all_deferred();
+        fs.publisher.publish_all_deferred();
         fs.workers.fences().end();
         fs.streams.end();
         fs.store.survivors().note_mount_ended();

@@ -82,7 +82,7 @@ impl Fs {
             return self.once_closed(after, move |fs| fs.schedule(plan, reply, run, finish));
         }
         // Replacing or deleting an attached value syncs its bucket.
-        let may_sync = self.always_syncs() || self.store.settings().attach.is_some();
+        let may_sync = self.publisher.always_syncs() || self.store.settings().attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
         let seen = self.workers.fences().changes();
         let done = match on {

@@ -144,8 +144,8 @@ impl Fs {
         } else if is_unchecked {
             self.access.check_sticky_staged(who, at.dir, &written)?;
         }
-        written.iter().for_each(|writing| self.discard(writing));
-        self.note_put_ended(&at);
+        written.iter().for_each(|writing| self.publisher.discard(writing));
+        self.publisher.note_put_ended(&at);
         self.cache.listing_changed(at.dir);
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Fs {
         let is_empty = |dir: &NodeId| self.store.list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
         let written = id.filter(is_empty).map(|dir| self.writes.at(dir, None)).unwrap_or_default();
         if written.iter().all(is_hidden) {
-            written.iter().for_each(|writing| self.discard(writing));
+            written.iter().for_each(|writing| self.publisher.discard(writing));
         }
         self.refuse_unfinished(id)?;
         self.store.remove_dir(at.dir, &at.name)?;

@@ -3,7 +3,6 @@
 pub(super) mod dirs;
 mod find;
 mod lookup;
-mod lost_parts;
 pub(super) mod readdir;
 mod rename;
 mod retain;

@@ -124,13 +124,13 @@ impl Fs {
         } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
-        self.refuse_lost_parts(from, own.as_deref())?;
+        self.publisher.refuse_lost_parts(from, own.as_deref())?;
         if how == RenameHow::Exchange {
-            self.refuse_lost_parts(to, None)?;
+            self.publisher.refuse_lost_parts(to, None)?;
         }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_created()) {
             // The kernel is about to move the old inode's entry.
-            self.cache.after_forgetting(self.publish(&overwrite, true)?, || ());
+            self.cache.after_forgetting(self.publisher.publish(&overwrite, true)?, || ());
             source.inspect(|old| self.cache.forget_attributes(*old));
             source = self.store.child(from.dir, &from.name);
         }
@@ -153,7 +153,7 @@ impl Fs {
             self.note_moved_puts(change);
         }
         // Another process has published a value under the old name, which the caller's own replaces.
-        own.map(|writing| self.publish(&writing, true)).transpose()?;
+        own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
         self.cache.listing_changed(from.dir);
         self.cache.listing_changed(to.dir);
         step!("rename.answer");
@@ -187,7 +187,7 @@ impl Fs {
         self.retarget(writing, change.to)?;
         writing.staged.lock().note_renamed(self.opens.processes.opener(who));
         // The kernel moves its entry by itself: nothing is stale.
-        match self.publish(writing, true) {
+        match self.publisher.publish(writing, true) {
             Ok(_) => {}
             Err(e) if !writing.is_staged() => return Err(e),
             // The request runs again, and must find the value under its old name.
@@ -213,11 +213,11 @@ impl Fs {
 
     fn note_moved_puts(&self, Move { from, to, how }: Move) {
         if how == RenameHow::Exchange {
-            self.note_put_moved(from)
+            self.publisher.note_put_moved(from)
         } else {
-            self.note_put_ended(from)
+            self.publisher.note_put_ended(from)
         }
-        self.note_put_moved(to);
+        self.publisher.note_put_moved(to);
     }
 
     fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
@@ -233,7 +233,7 @@ impl Fs {
             if how == RenameHow::Exchange {
                 writing.step(Event::Renamed(from.clone()));
             } else {
-                self.discard(&writing);
+                self.publisher.discard(&writing);
             }
         }
         for writing in moved {

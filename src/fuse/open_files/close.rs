@@ -33,18 +33,18 @@ impl Fs {
             // Its lock may be held through a publication that is about to fail as well.
             let fs = Arc::clone(self);
             return self.workers.run_as(Work::Free, move || {
-                handle.writing.iter().for_each(|writing| fs.discard(writing));
+                handle.writing.iter().for_each(|writing| fs.publisher.discard(writing));
                 reply.error(errno(&e));
             });
         }
         if let Some(Err(e)) = handle.edited().map(|id| self.store.closes_edit(id, handle.file.awaited())) {
             log::info!("an edit in place failed at its close: {e}");
-            self.note_put_edited(handle.open.node, Put::interrupted);
+            self.publisher.note_put_edited(handle.open.node, Put::interrupted);
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
-            handle.edits.inspect(|id| self.note_put_edited(*id, Put::closed));
-            if handle.edits.is_some() && self.always_syncs() {
+            handle.edits.inspect(|id| self.publisher.note_put_edited(*id, Put::closed));
+            if handle.edits.is_some() && self.publisher.always_syncs() {
                 let store = Arc::clone(&self.store);
                 return self.workers.run(move || {
                     reply.answer(store.sync_value(handle.open.node, handle.file.awaited(), false))
@@ -66,7 +66,7 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
             Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
             Ok((stale, _)) => {
-                fs.note_put_closed(&value, attr.size_bytes);
+                fs.publisher.note_put_closed(&value, attr.size_bytes);
                 let later = Arc::clone(fs);
                 let answer = move || {
                     later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
@@ -75,7 +75,7 @@ impl Fs {
             }
             Err(e) => {
                 log::info!("a value was not published: {e}");
-                fs.fail(&value, &e);
+                fs.publisher.fail(&value, &e);
                 reply.error(errno(&e));
             }
         };
@@ -110,14 +110,18 @@ impl Fs {
                 == Action::Publish
         {
             writing.staged.lock().closed_bytes = Some(attr.size_bytes);
-            return if self.defer(writing, attr)? { Ok(None) } else { self.publish(writing, true) };
+            return if self.publisher.defer(writing, attr)? {
+                Ok(None)
+            } else {
+                self.publisher.publish(writing, true)
+            };
         }
         if writing.is_staged() {
             return Ok(None);
         }
         writing.integrity.check_whole()?;
         // What was written since the publication went in place, and a close makes it as durable.
-        if self.always_syncs() {
+        if self.publisher.always_syncs() {
             self.store.sync_value(writing.node, writing.file.awaited(), false)?;
         }
         // The sync that published it may not have waited for the kernel.
@@ -149,7 +153,7 @@ impl Fs {
                 || self.store.must_evict_for(attr().allocated_bytes())
                 || self.store.is_behind_horizon(writing.begun)
         };
-        self.always_syncs()
+        self.publisher.always_syncs()
             || self.store.keeps_checksums() && is_read_back(attr().size_bytes)
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
@@ -173,11 +177,11 @@ impl Fs {
         };
         let action = handle.writing.as_ref().map_or(Action::Nothing, release);
         if let Some(writing) = handle.writing.clone().filter(|_| action == Action::Keep) {
-            self.keep_released(&writing, handle);
+            self.publisher.keep_released(&writing, handle);
             return done(None);
         }
         if action == Action::Nothing && handle.edits.is_none() {
-            self.leave(&handle.open);
+            self.publisher.leave(&handle.open);
             return done(None);
         }
         let is_slow = self.closes_slowly(&handle, attr);
@@ -185,17 +189,17 @@ impl Fs {
             handle.writing.clone().filter(|_| action == Action::Publish && !handle.replaces())
         {
             let value = Arc::clone(&writing);
-            let run = move |fs: &Arc<Fs>, _: &_| fs.publish(&value, false);
+            let run = move |fs: &Arc<Fs>, _: &_| fs.publisher.publish(&value, false);
             let plan = Plan { waits: false, ..Plan::change(is_slow) };
             return self.schedule(plan, handle, run, move |fs, handle, published| {
-                done(fs.end_write(&writing, Some(&handle.open), published))
+                done(fs.publisher.end_write(&writing, Some(&handle.open), published))
             });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
         let is_slow = is_slow || action == Action::Publish || !self.store.has_ample_room();
         let work = if action == Action::Publish { Work::Change } else { Work::Free };
         let fs = Arc::clone(self);
-        let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
+        let finish = move || fs.workers.pace().of(|| done(fs.publisher.finish(&handle, action)));
         if is_slow || !self.workers.is_quick() { self.workers.run_as(work, finish) } else { finish() }
     }
 }

@@ -100,7 +100,7 @@ impl Fs {
         if let Some(made) = with(Verdict::StageOnInode).and_then(|id| self.opens.node(id)) {
             return self.lookups.with_lookup(made.node, || self.stage_on_inode(op, &made));
         }
-        let is_temporary = self.defers_temp_files()
+        let is_temporary = self.publisher.defers_temp_files()
             && written.is_empty()
             && !named.by_key
             && rules::is_temporary(&at.name, flags);
@@ -138,7 +138,7 @@ impl Fs {
             opened.ttl = if self.store.has_ttls() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
         }
         self.writes.list(writing.node);
-        self.note_put_created(at, flags);
+        self.publisher.note_put_created(at, flags);
         Ok(opened)
     }
 

@@ -24,7 +24,6 @@ use std::time::Instant;
 
 use fuser::{FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen};
 
-use super::guards::OpenRef;
 use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
 use super::progress::Progress;
@@ -34,6 +33,7 @@ use crate::error::{Error, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::publisher::guards::OpenRef;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::backings::Backing;
 use crate::fuse::writes::state::{Event, InodeUse, Write};
@@ -127,10 +127,10 @@ impl Fs {
         span: Option<Span>,
         may_pass: bool,
     ) -> Result<OpenRef<'_>> {
-        self.open_ref(id, None).or_else(|_| {
+        self.publisher.open_ref(id, None).or_else(|_| {
             let inode = self.new_inode(id, self.store.home_of(id)?, Arc::clone(file).into());
             let backing = if may_pass && span.is_none() { self.back(op, file) } else { None };
-            self.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
+            self.publisher.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
         })
     }
 
@@ -165,7 +165,7 @@ impl Fs {
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
-        let open = self.lookups.with_lookup(id, || self.open_ref(id, Some(&inode)))?;
+        let open = self.lookups.with_lookup(id, || self.publisher.open_ref(id, Some(&inode)))?;
         Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
     }
 
@@ -173,12 +173,17 @@ impl Fs {
     pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
         let (attr, edits) = (self.view.open_attr(&open)?.attr, matches!(access, Access::Edit(_)));
         // A staged value is no key that could be evicted.
-        if attr.nlink > 0 && attr.size == 0 && !edits && open.staged_write().is_none() && !self.hold(&open) {
+        if attr.nlink > 0
+            && attr.size == 0
+            && !edits
+            && open.staged_write().is_none()
+            && !self.publisher.hold(&open)
+        {
             return Err(Error::raced());
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
         if edits {
-            self.note_put_edited(open.node, Put::reopened);
+            self.publisher.note_put_edited(open.node, Put::reopened);
         }
         if edits || attr.nlink == 0 {
             // The kernel does not see what is written through a map, and may know a replaced inode by its successor's length.
@@ -206,8 +211,8 @@ impl Fs {
         // Before `cache_flags`, so that a reader is either known to a cut-off or goes through the daemon.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // No close publishes an unnamed file.
-        let is_unnamed =
-            !self.always_syncs() && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
+        let is_unnamed = !self.publisher.always_syncs()
+            && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
         let needs_flush = op.flags.writes() && !is_unnamed;
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));

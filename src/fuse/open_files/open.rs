@@ -225,7 +225,7 @@ impl Fs {
         open: &Arc<OpenInode>,
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
-        let (attr, open) = (self.view.open_attr(open)?.attr, self.enter_again(open)?);
+        let (attr, open) = (self.view.open_attr(open)?.attr, self.publisher.enter_again(open)?);
         let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), attr.size);
         if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
             return self.join_apart(op, writing);
@@ -244,7 +244,7 @@ impl Fs {
     /// case that value were written or published by then.
     fn reserve_share(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.lookups.with_lookup(writing.node, || {
-            let open = self.open_ref(writing.node, None)?;
+            let open = self.publisher.open_ref(writing.node, None)?;
             let attr = self.view.open_attr(&open)?.attr;
             writing.share(op.who, op.flags).then_some(()).ok_or_else(Error::raced)?;
             Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
@@ -288,7 +288,8 @@ impl Fs {
     /// One more open of an inode whose value is not published yet.
     pub(super) fn join_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         open.admitted()?;
-        let (writing, open) = (open.writing.clone().ok_or_else(Error::raced)?, self.enter_again(open)?);
+        let (writing, open) =
+            (open.writing.clone().ok_or_else(Error::raced)?, self.publisher.enter_again(open)?);
         if op.flags.reads() {
             self.store.survivors().note_readable(
                 writing.node,
@@ -308,7 +309,7 @@ impl Fs {
 
     fn open_to_read(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let (who, opener) = (op.who, self.opens.processes.opener(op.who));
-        if let Ok(open) = self.open_ref(id, None) {
+        if let Ok(open) = self.publisher.open_ref(id, None) {
             if self.store.is_named(id) {
                 self.store.touch(id, opener);
                 let opened = self.open_existing(op, open, Access::Read)?;

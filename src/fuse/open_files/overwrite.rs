@@ -244,7 +244,8 @@ impl Fs {
     /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
     /// of which each writes its own.
     pub(crate) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
-        let (old, _open) = (Value::of(made.node, made.file.ignoring_data())?, self.enter_again(made)?);
+        let (old, _open) =
+            (Value::of(made.node, made.file.ignoring_data())?, self.publisher.enter_again(made)?);
         if made.backing.is_none() {
             self.cache.note_replaced(made.node);
         }
@@ -270,11 +271,11 @@ impl Fs {
             // A reader has opened the inode since the wait for its readers.
             return Err(Error::raced());
         }
-        if old.attr.size_bytes == 0 && !self.hold(&open) {
+        if old.attr.size_bytes == 0 && !self.publisher.hold(&open) {
             log::debug!("an empty value was evicted while it was opened");
         }
         let writing = self.begin_overwrite(op, old, InodeUse::Shared { old: id })?;
-        self.register(op, old, &writing).inspect_err(|_| self.discard(&writing))?;
+        self.register(op, old, &writing).inspect_err(|_| self.publisher.discard(&writing))?;
         if open.backing.is_none() {
             self.cache.note_replaced(id);
         }

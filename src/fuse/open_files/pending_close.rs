@@ -73,11 +73,11 @@ impl Fs {
     /// If the caller has seen close(2) return, the kernel has sent the RELEASE before this request, and an event loop has read it. So
     /// none is on its way once every loop has been seen idle.
     fn wait_for_close(self: &Arc<Self>, closing: &[Arc<PendingWrite>]) {
-        self.publish_deferred(closing);
+        self.publisher.publish_deferred(closing);
         closing
             .iter()
             .filter(|writing| writing.is_journal_of_exiting_openers())
-            .for_each(|w| self.publish_unasked(w));
+            .for_each(|w| self.publisher.publish_unasked(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
         let (deadline, mut busy, mut wait) = (Instant::now() + CLOSE_WAIT_MOST, None, CLOSE_WAIT);

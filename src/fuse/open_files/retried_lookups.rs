@@ -205,12 +205,13 @@ impl Fs {
         self.lookups.release_node(handle.open.node, 1);
         let action = handle.writing.as_ref().map_or(Action::Nothing, |w| w.undo_open(handle.opened_by));
         match (action, self.me.upgrade()) {
-            (Action::Nothing, _) => self.leave(&handle.open),
+            (Action::Nothing, _) => self.publisher.leave(&handle.open),
             // The value's other writers have closed it, and it has waited for this open. A publication may block.
             (Action::Publish, Some(fs)) => {
-                self.workers.run(move || fs.cache.after_forgetting(fs.finish(&handle, action), || ()));
+                self.workers
+                    .run(move || fs.cache.after_forgetting(fs.publisher.finish(&handle, action), || ()));
             }
-            _ => _ = self.finish(&handle, Action::Discard),
+            _ => _ = self.publisher.finish(&handle, Action::Discard),
         }
     }
 

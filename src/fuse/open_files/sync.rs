@@ -53,7 +53,7 @@ impl Fs {
             staged.write_out()?;
         }
         drop(staged);
-        let stale = if publishes { self.publish(writing, true)? } else { None };
+        let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
         // An overwrite has no name yet: its publication syncs it.
         if writing.integrity.is_published() {
             self.store.sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;

@@ -71,9 +71,9 @@ fn close(fs: &Fs, opened: &OpenedFile) {
         fs.store.end_edit(id, handle.file.awaited()).unwrap();
     }
     if let Some(writing) = &handle.writing {
-        fs.discard(writing);
+        fs.publisher.discard(writing);
     }
-    fs.leave(&handle.open);
+    fs.publisher.leave(&handle.open);
 }
 
 /// Opens a key that another program replaces: each open gets a value, and none that had gone before.

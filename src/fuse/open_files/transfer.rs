@@ -124,7 +124,8 @@ impl Fs {
         let needs_room = || self.store.capacity().may_refuse_write(data.len() as u64);
         // An edit in place that outgrows the quota evicts its own value, which may sync.
         let may_sync = || {
-            self.always_syncs() && self.opens.require_handle(request.fh).is_ok_and(|it| it.edited().is_some())
+            self.publisher.always_syncs()
+                && self.opens.require_handle(request.fh).is_ok_and(|it| it.edited().is_some())
         };
         let may_evict = || needs_grant() || needs_room() || may_sync();
         if !request.is_direct(data.len()) && !may_evict() && self.written_behind(request.fh).is_none() {

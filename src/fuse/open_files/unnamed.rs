@@ -116,7 +116,7 @@ impl Fs {
         let gone = || Error::new(Kind::NotFound, "the file is closed, linked or made with O_EXCL");
         writing.admitted()?;
         writing.integrity.check_whole()?;
-        let _open = self.open_ref(writing.node, None).map_err(|_| gone())?;
+        let _open = self.publisher.open_ref(writing.node, None).map_err(|_| gone())?;
         let names = [to];
         let _name = self.writes.lock(&names, Some(writing.node));
         self.store.give_way(to.dir, &to.name)?;
@@ -126,11 +126,11 @@ impl Fs {
         }
         let linked = self.publish_as(who, writing, to);
         if linked.is_ok() {
-            self.note_put_moved(to);
+            self.publisher.note_put_moved(to);
             self.cache.note_made(to.dir, &to.name);
         }
         if writing.step(Event::LinkEnded) == Action::Finish {
-            self.end_write(writing, None, self.publish(writing, false));
+            self.publisher.end_write(writing, None, self.publisher.publish(writing, false));
         }
         // A removal may have deleted the directory or discarded the value.
         linked.map_err(|e| writing.admitted().err().unwrap_or(e))
@@ -140,7 +140,7 @@ impl Fs {
         let client = self.opens.processes.opener(who);
         self.store.name(&mut writing.staged.lock(), to.dir, &to.name, client)?;
         // The caller tells the kernel of the entry.
-        if let Err(e) = self.publish(writing, true) {
+        if let Err(e) = self.publisher.publish(writing, true) {
             self.store.unname(&writing.staged.lock());
             // Only the sync has failed, and the kernel takes the name for free.
             let stale = writing.integrity.is_published().then(|| to.clone());

@@ -22,9 +22,9 @@
 
 use std::fs::File;
 
+use super::ValuePublisher;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::inodes::unfinished::{Loss, Put};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::state::Write;
@@ -33,7 +33,7 @@ use crate::key::is_temporary_name;
 use crate::os::{self, Hole};
 use crate::store::NodeId;
 
-impl Fs {
+impl ValuePublisher {
     fn change_put(&self, at: &EntryName, change: impl FnOnce(Option<Put>) -> Option<Put>) {
         if is_temporary_name(&at.name) {
             self.inodes.change_put(at, change);
@@ -41,12 +41,12 @@ impl Fs {
     }
 
     /// Notes that an open has made a new file.
-    pub(in crate::fuse) fn note_put_created(&self, at: &EntryName, flags: Flags) {
+    pub(crate) fn note_put_created(&self, at: &EntryName, flags: Flags) {
         self.change_put(at, |before| Some(Put::created(before, flags.0)));
     }
 
     /// Notes that a close is about to succeed. An overwrite has replaced whatever the file lacked.
-    pub(in crate::fuse) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
+    pub(crate) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
         // Counting a deferred file's writer out now saves most puts a line of the journal.
         let has_left = writing.state(Write::is_deferred) && writing.leave_put();
         let change = |put: Put| {
@@ -61,31 +61,31 @@ impl Fs {
     }
 
     /// Notes the last close of a value that was being written.
-    pub(in crate::fuse) fn note_put_left(&self, writing: &PendingWrite) {
+    pub(super) fn note_put_left(&self, writing: &PendingWrite) {
         if writing.is_created() && writing.leave_put() {
             self.change_put(&writing.place(), |put| put.map(Put::left));
         }
     }
 
     /// Notes an open or a close of a published file that is edited in place.
-    pub(in crate::fuse) fn note_put_edited(&self, id: NodeId, change: fn(Put) -> Put) {
+    pub(crate) fn note_put_edited(&self, id: NodeId, change: fn(Put) -> Put) {
         if let Ok((dir, name)) = self.store.place(id) {
             self.change_put(&EntryName::new(dir, name), |put| put.map(change));
         }
     }
 
     /// Notes that a rename or a link has given a file this name.
-    pub(in crate::fuse) fn note_put_moved(&self, to: &EntryName) {
+    pub(crate) fn note_put_moved(&self, to: &EntryName) {
         self.change_put(to, |_| Some(Put::CLOSED));
     }
 
     /// Notes that a program has renamed or unlinked the file of this name.
-    pub(super) fn note_put_ended(&self, at: &EntryName) {
+    pub(crate) fn note_put_ended(&self, at: &EntryName) {
         self.change_put(at, |_| None);
     }
 
     /// Deletes the file of a locked name and fails, if it lacks a part. `own` is the staged value that the rename would publish.
-    pub(super) fn refuse_lost_parts(&self, at: &EntryName, own: Option<&PendingWrite>) -> Result<()> {
+    pub(crate) fn refuse_lost_parts(&self, at: &EntryName, own: Option<&PendingWrite>) -> Result<()> {
         let loss = if is_temporary_name(&at.name) { self.inodes.loss_of(at) } else { Loss::None };
         if loss == Loss::None || own.is_some_and(|own| !own.is_created()) {
             return Ok(());

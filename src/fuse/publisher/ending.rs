@@ -3,21 +3,21 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::pending_write::PendingWrite;
-use super::table::{Handle, OpenInode};
+use super::ValuePublisher;
 use crate::error::{Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::inodes::unfinished::Put;
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Action, Event};
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
 use crate::store::writing::attributes::have_same_attributes;
 
-impl Fs {
+impl ValuePublisher {
     /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
-    pub(super) fn finish(&self, handle: &Handle, action: Action) -> Stale {
+    pub(crate) fn finish(&self, handle: &Handle, action: Action) -> Stale {
         let Some(writing) = &handle.writing else {
             if let Err(e) = self.store.end_edit(handle.open.node, handle.file.awaited())
                 && handle.admitted().is_ok()
@@ -47,7 +47,7 @@ impl Fs {
     }
 
     /// Ends a write whose last close has tried to publish it, and returns the open of its own inode if that is still counted.
-    pub(super) fn end_write(
+    pub(crate) fn end_write(
         &self,
         writing: &PendingWrite,
         open: Option<&OpenInode>,

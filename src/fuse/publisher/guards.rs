@@ -4,24 +4,24 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::table::OpenInode;
+use super::ValuePublisher;
 use crate::error::{Error, Result};
-use crate::fuse::Fs;
+use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::writes::state::Write;
 use crate::store::NodeId;
 
 /// One open of an inode.
 #[must_use]
-pub(super) struct OpenRef<'a> {
+pub(crate) struct OpenRef<'a> {
     /// `None` once a handle has the count.
-    fs: Option<&'a Fs>,
+    publisher: Option<&'a ValuePublisher>,
     open: Arc<OpenInode>,
 }
 
 impl OpenRef<'_> {
     /// Passes the count to a handle, whose RELEASE returns it.
     pub(crate) fn keep(mut self) -> Arc<OpenInode> {
-        self.fs = None;
+        self.publisher = None;
         Arc::clone(&self.open)
     }
 }
@@ -36,18 +36,21 @@ impl Deref for OpenRef<'_> {
 
 impl Drop for OpenRef<'_> {
     fn drop(&mut self) {
-        self.fs.inspect(|fs| fs.leave(&self.open));
+        self.publisher.inspect(|publisher| publisher.leave(&self.open));
     }
 }
 
-impl Fs {
+impl ValuePublisher {
     /// Counts an open of a node, through `fresh` unless it is open already.
-    pub(super) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
-        self.opens.enter(id, fresh).map(|open| OpenRef { fs: Some(self), open }).ok_or_else(Error::raced)
+    pub(crate) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
+        self.opens
+            .enter(id, fresh)
+            .map(|open| OpenRef { publisher: Some(self), open })
+            .ok_or_else(Error::raced)
     }
 
     /// Counts one more open of `open`. Fails if it was closed since: a later open of the node has another file.
-    pub(super) fn enter_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
+    pub(crate) fn enter_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
         Some(self.open_ref(open.node, None)?).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(Error::raced)
     }
 
@@ -60,7 +63,7 @@ impl Fs {
     }
 
     /// Returns the count of a handle.
-    pub(super) fn leave(&self, open: &OpenInode) {
+    pub(crate) fn leave(&self, open: &OpenInode) {
         if !self.opens.leave(open) {
             return;
         }

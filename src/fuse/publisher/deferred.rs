@@ -22,12 +22,11 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 
-use super::pending_write::PendingWrite;
-use super::table::Handle;
+use super::ValuePublisher;
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::schedule::Plan;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::Handle;
 use crate::fuse::writes::state::{Action, Event, Write};
 use crate::os::Attr;
 use crate::store::NodeId;
@@ -41,8 +40,8 @@ const MOST_DEFERRED: usize = 256;
 
 /// The values whose publication is deferred.
 #[derive(Default)]
-pub(in crate::fuse) struct Deferred {
-    pub(in crate::fuse) is_enabled: AtomicBool,
+pub(super) struct Deferred {
+    is_enabled: AtomicBool,
     list: Mutex<List>,
 }
 
@@ -73,7 +72,7 @@ impl Deferred {
     }
 }
 
-impl Fs {
+impl ValuePublisher {
     /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop; whether it did. The value's room is
     /// reserved now, so that the close reports a lack of it.
     pub(crate) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
@@ -92,14 +91,14 @@ impl Fs {
         let entry = Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         list.entries.insert(writing.node, entry);
         if !std::mem::replace(&mut list.has_timer, true) {
-            let fs = Arc::downgrade(self);
-            self.workers.timer().repeat(move || fs.upgrade()?.publish_overdue());
+            let publisher = Arc::downgrade(self);
+            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue());
         }
         Ok(true)
     }
 
     /// Whether neither a key nor another staged value has a write's name.
-    pub(crate) fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
+    fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.place();
         self.writes.staged(at.dir, Some(&at.name)).len() == 1 && self.store.child(at.dir, &at.name).is_none()
     }
@@ -123,7 +122,7 @@ impl Fs {
     }
 
     /// Keeps the handle of a deferred value whose last RELEASE has come.
-    pub(super) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
+    pub(crate) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
         let new = || Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
         // It may have been published since the RELEASE arrived.
@@ -131,9 +130,9 @@ impl Fs {
     }
 
     /// Takes the deferred value that a rename of `name` in `dir` will publish out of the closes that the rename waits for.
-    pub(in crate::fuse) fn take_renamed(
+    pub(crate) fn take_renamed(
         &self,
-        plan: &mut Plan,
+        closing: &mut Vec<Arc<PendingWrite>>,
         who: Caller,
         (dir, name): (NodeId, &[u8]),
     ) -> Option<Arc<PendingWrite>> {
@@ -142,7 +141,7 @@ impl Fs {
         let is_renamed = |writing: &Arc<PendingWrite>| {
             writing.state(is_source) && writing.is_opener(who) && self.is_alone_under_name(writing)
         };
-        plan.after.iter().position(is_renamed).map(|at| plan.after.swap_remove(at))
+        closing.iter().position(is_renamed).map(|at| closing.swap_remove(at))
     }
 
     /// Publishes those of `writes` that are deferred under their temporary names. Not for the event loop.
@@ -156,16 +155,17 @@ impl Fs {
     }
 
     /// Publishes every deferred value. Not for the event loop.
-    pub(in crate::fuse) fn publish_all_deferred(self: &Arc<Self>) {
+    pub(crate) fn publish_all_deferred(self: &Arc<Self>) {
         self.publish_deferred(&self.deferred.older_than(Duration::ZERO));
     }
 
     /// Does the work of a deferred value's RELEASE, once the value is published or discarded.
-    pub(in crate::fuse) fn end_deferral(self: &Arc<Self>, writing: &PendingWrite) {
+    pub(crate) fn end_deferral(self: &Arc<Self>, writing: &PendingWrite) {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
         let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
-        let fs = Arc::clone(self);
-        let finish = move || fs.cache.after_forgetting(fs.finish(&handle, Action::Finish), || ());
+        let publisher = Arc::clone(self);
+        let finish =
+            move || publisher.cache.after_forgetting(publisher.finish(&handle, Action::Finish), || ());
         if self.store.has_ample_room() && self.workers.is_quick() {
             finish()
         } else {
@@ -174,14 +174,25 @@ impl Fs {
     }
 
     /// Makes the file of the next put ahead, unless that could keep the event loop waiting.
-    pub(in crate::fuse) fn prepare_next_temporary(&self) {
+    pub(crate) fn prepare_next_temporary(&self) {
         if self.defers_temp_files() && self.workers.is_quick() {
             self.store.prepare_next_temporary();
         }
     }
 
     /// Whether the mount has `--defer-temp-files`.
-    pub(in crate::fuse) fn defers_temp_files(&self) -> bool {
+    pub(crate) fn defers_temp_files(&self) -> bool {
         self.deferred.is_enabled.load(Ordering::Relaxed)
+    }
+
+    /// FSYNCDIR. Not for the event loop.
+    pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
+        self.publish_all_deferred();
+        self.store.sync_names()
+    }
+
+    /// Sets `--defer-temp-files`.
+    pub(crate) fn set_defers_temp_files(&self, defers: bool) {
+        self.deferred.is_enabled.store(defers, Ordering::Relaxed);
     }
 }

@@ -2,16 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
-use super::pending_write::PendingWrite;
+use super::ValuePublisher;
 use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Event, InodeUse, Write};
 use crate::store::NodeId;
 
-impl Fs {
+impl ValuePublisher {
     /// Whether every close and every change of a name syncs.
     pub(crate) fn always_syncs(&self) -> bool {
         self.store.settings().durability == Durability::Fsync
@@ -76,7 +76,7 @@ impl Fs {
     }
 
     /// Publishes a value outside any request of its writer, so an error is only logged.
-    pub(super) fn publish_unasked(&self, writing: &PendingWrite) {
+    pub(crate) fn publish_unasked(&self, writing: &PendingWrite) {
         match self.publish(writing, true) {
             Ok(stale) => self.cache.after_forgetting(stale, || ()),
             Err(e) => log::info!("a value was not published: {e}"),
@@ -95,7 +95,7 @@ impl Fs {
     }
 
     /// Discards a value that could not be published. Its later writes, syncs and closes get the same error.
-    pub(super) fn fail(&self, writing: &PendingWrite, cause: &Error) {
+    pub(crate) fn fail(&self, writing: &PendingWrite, cause: &Error) {
         writing.unless_published(|staged| staged.is_staged().then(|| staged.doom(cause)));
         self.discard(writing);
     }
