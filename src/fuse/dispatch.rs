@@ -90,18 +90,18 @@ impl InHand<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
     fn locker(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
         let who = self.sender(req);
-        let may_retry = !self.has_ticket(who);
-        Locked { who: self.arrive(who, Call::Other, NOWHERE), dirs, may_retry, call: Call::Other }
+        let may_retry = !self.tickets.has_ticket(who);
+        Locked { who: self.tickets.arrive(who, Call::Other, NOWHERE), dirs, may_retry, call: Call::Other }
     }
 
     /// The caller of a request that is never part of a retry.
     fn caller(&self, req: &Request) -> Caller {
-        self.arrive(self.sender(req), Call::Other, NOWHERE)
+        self.tickets.arrive(self.sender(req), Call::Other, NOWHERE)
     }
 
     /// The caller of a request about `ino`, which may be part of a retry.
     fn caller_at(&self, req: &Request, call: Call, ino: INodeNo) -> Caller {
-        self.arrive(self.sender(req), call, self.inodes.node_or_nowhere(ino))
+        self.tickets.arrive(self.sender(req), call, self.inodes.node_or_nowhere(ino))
     }
 
     /// Counts a request that somebody waits for.
@@ -366,7 +366,7 @@ impl Filesystem for Dispatcher {
         let (flags, later) = (Flags(flags.0), Arc::clone(&fs));
         let who = fs.caller_at(req, Call::Open(flags), ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
-            return fs.refuse_open(who, NOWHERE, fs.request_retry(who, NOWHERE), reply);
+            return fs.refuse_open(who, NOWHERE, fs.tickets.request_retry(who, NOWHERE), reply);
         }
         if who.arrival != Arrival::First {
             // What it comes back for is this daemon's.

@@ -70,7 +70,7 @@ impl Dispatcher {
 
     /// DESTROY, which comes after the last request.
     pub(super) fn end(&self) {
-        self.0.end_retries();
+        self.0.tickets.end_retries();
     }
 }
 

@@ -201,7 +201,7 @@ impl Fs {
             return self.gate.pass(opener, Waiter::Create, reply, ReplyCreate::error, create);
         }
         // The next daemon inherits the ticket, if the retry comes too late for this one.
-        self.request_retry(opener, NOWHERE);
+        self.tickets.request_retry(opener, NOWHERE);
         reply.error(errno(&self.retry_unlocked(locked, Stage::SentFromGate)));
     }
 
@@ -230,7 +230,7 @@ impl Fs {
             fs.locked.expect(locked, stage);
             if let call @ Call::Open(_) = locked.call {
                 // The ticket tells an OPEN that the call has no retry left.
-                fs.request_retry(Caller { call, ..locked.who }, NOWHERE);
+                fs.tickets.request_retry(Caller { call, ..locked.who }, NOWHERE);
             }
             then(fs);
         };

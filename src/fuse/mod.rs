@@ -31,11 +31,12 @@ mod stand_in;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod virtual_files;
 mod writes;
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::config::MountSettings;
@@ -59,6 +60,7 @@ use publisher::ValuePublisher;
 use takeover::backings::Backings;
 use takeover::gate::Gate;
 use takeover::held::HeldRequests;
+use tickets::RetryTickets;
 use virtual_files::streams::Streams;
 
 pub use crate::channels::threads::HELD_THREADS;
@@ -87,8 +89,6 @@ enum Inode {
 
 /// The filesystem, shared by the event loops and the threads beside them. Each part keeps its fields to its own file or folder.
 struct Fs {
-    /// For work that a method without an `Arc` hands to another thread.
-    me: Weak<Fs>,
     /// The descriptors that added event loops read from.
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
     aliases: Aliases,
@@ -107,6 +107,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    tickets: Arc<RetryTickets>,
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
@@ -126,8 +127,8 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, aliases, channels, streams, stand_in, backings, publisher, held, locked, retries, gate,
+    added_loops, aliases, channels, streams, stand_in, backings, tickets, publisher, held, locked, gate,
     opens, workers, cache, inodes, store
 } except {
-    access, view, lookups, writes, settings, removals
+    access, view, lookups, retries, writes, settings, removals
 });

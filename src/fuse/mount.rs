@@ -30,6 +30,7 @@ use super::takeover::gate::Gate;
 use super::takeover::held::HeldRequests;
 use super::takeover::release::ReleasePlan;
 use super::takeover::take::Takeover;
+use super::tickets::RetryTickets;
 use super::virtual_files::streams::{self, Streams};
 use super::{Fs, passthrough, read_window};
 use crate::config::{DirectIo, MountSettings, Passthrough};
@@ -203,9 +204,10 @@ impl Fs {
             NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
         let access = AccessControl::new(&store, &settings, &inodes, &view);
         let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
+        let tickets =
+            RetryTickets::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
 
-        Ok(Arc::new_cyclic(|me| Fs {
-            me: me.clone(),
+        Ok(Arc::new(Fs {
             added_loops: Default::default(),
             aliases: Default::default(),
             channels: Default::default(),
@@ -217,6 +219,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            tickets,
             publisher,
             access,
             view,
@@ -372,7 +375,7 @@ impl Mount {
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
             inherited::start(&mount.fs.cache, Invalidator::new(&mount.session))?;
-            mount.fs.inherit_retries();
+            mount.fs.tickets.inherit_retries();
         }
         store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
         cut_off::start(&mount.fs, mountpoint, &device, identity);

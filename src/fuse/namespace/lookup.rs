@@ -113,7 +113,7 @@ impl Fs {
 
     /// LOOKUP's answer, for a thread that may be retrying: it is led to its own overwrite, or what it finds is held for it.
     pub(crate) fn resolve_retry(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
-        let Some(call) = self.begin_second_lookup(who, dir, name) else {
+        let Some(call) = self.tickets.begin_second_lookup(who, dir, name) else {
             return self.resolve(who, dir, name);
         };
         let at = EntryName::new(dir, name);
@@ -127,7 +127,7 @@ impl Fs {
             return self
                 .view
                 .staged_entry(&own)
-                .inspect(|_| self.end_second_lookup(who, Some(at), Some(own.node), None));
+                .inspect(|_| self.tickets.end_second_lookup(who, Some(at), Some(own.node), None));
         }
         let written = self.writes.at(dir, name);
         let own =
@@ -145,7 +145,7 @@ impl Fs {
         let node = (!seen.is_absent()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
         let hold = |id| self.hold_found(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
         let held = node.map(hold).transpose()?.flatten();
-        self.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, held);
+        self.tickets.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, held);
         Ok(seen)
     }
 
@@ -177,7 +177,7 @@ impl Fs {
             (_, Some(next)) if is_gone(&e) => {
                 self.store.read_link(next).map_err(|e| if is_gone(&e) { Error::raced() } else { e })
             }
-            _ => Err(self.overtaken(who, id, e)),
+            _ => Err(self.tickets.overtaken(who, id, e)),
         })
     }
 
@@ -212,7 +212,7 @@ impl Fs {
             None => self.closing_of(id),
         };
         self.schedule(Plan { after, ..Plan::READ }, reply, run, move |fs, reply: ReplyAttr, got| {
-            reply.answer(got.map_err(|e| fs.overtaken(who, id, e)));
+            reply.answer(got.map_err(|e| fs.tickets.overtaken(who, id, e)));
         });
     }
 
@@ -222,7 +222,7 @@ impl Fs {
         match self.inodes.inherited().file(ino.0).map(|id| self.view.attr_of(id, who)) {
             Some(Ok(found)) => Ok(TimedAttr::uncached(FileAttr { ino, ..found.attr })),
             Some(Err(e)) if e.is_of_disk() => Err(e),
-            _ => Err(self.request_retry(who, NOWHERE)),
+            _ => Err(self.tickets.request_retry(who, NOWHERE)),
         }
     }
 }

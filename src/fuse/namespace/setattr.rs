@@ -83,7 +83,7 @@ impl Fs {
         };
         let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done| {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
-            fs.end_retry(who);
+            fs.tickets.end_retry(who);
             let attr = fs.view.keeping_length(id, attr, size.is_some());
             let (key, later) = (fs.key_with_outdated_entry(id, &set), Arc::clone(fs));
             fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.view.last_name(key)), move || {

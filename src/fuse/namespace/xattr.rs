@@ -129,7 +129,7 @@ impl Fs {
         };
         let run = move |fs: &Arc<Fs>, _: &_| fs.change_key(who, id, |id| change(fs, id));
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<()>| {
-            reply.answer(done.inspect(|()| fs.end_retry(who)));
+            reply.answer(done.inspect(|()| fs.tickets.end_retry(who)));
         };
         self.schedule_on_node(who, id, Plan::change(self.store.is_cold(id)), reply, run, answer);
     }

@@ -10,7 +10,7 @@ mod io;
 mod link_batch;
 pub(super) mod mapped_pages;
 mod open;
-mod opened;
+pub(super) mod opened;
 mod overwrite;
 mod parts;
 mod pending_close;

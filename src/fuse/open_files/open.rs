@@ -134,10 +134,10 @@ impl Fs {
         done: Result<OpenedFile>,
     ) -> Result<OpenedFile> {
         match done {
-            Ok(opened) if opened.node() != id => Err(self.request_retry_to(who, id, Some(opened))),
-            Err(e) if e.kind() == Kind::Stale => Err(self.request_retry(who, id)),
+            Ok(opened) if opened.node() != id => Err(self.tickets.request_retry_to(who, id, Some(opened))),
+            Err(e) if e.kind() == Kind::Stale => Err(self.tickets.request_retry(who, id)),
             done => {
-                self.end_retry(who);
+                self.tickets.end_retry(who);
                 done
             }
         }

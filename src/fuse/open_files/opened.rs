@@ -10,7 +10,7 @@ use crate::fuse::writes::state::Event;
 use crate::store::NodeId;
 
 /// A file that was opened, for the kernel.
-pub(super) struct OpenedFile {
+pub(crate) struct OpenedFile {
     pub(crate) attr: FileAttr,
     pub(crate) fh: FileHandle,
     pub(crate) flags: FopenFlags,

@@ -170,7 +170,7 @@ impl Fs {
                 let opened = self.open_new(op, &writing)?;
                 match self.register(op, &old, &writing) {
                     Ok(()) => Ok(opened),
-                    Err(e) => Err(e).inspect_err(|_| self.cancel(Some(opened))),
+                    Err(e) => Err(e).inspect_err(|_| self.tickets.cancel(Some(opened))),
                 }
             }
             OverwriteVerdict::Retry => Err(Error::lost_key()),
@@ -237,7 +237,7 @@ impl Fs {
         self.workers.run_waiting(move || {
             fs.writes
                 .wait_for(&overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(), READERS_WAIT);
-            fs.refuse_open(who, id, fs.request_retry(who, id), reply);
+            fs.refuse_open(who, id, fs.tickets.request_retry(who, id), reply);
         });
     }
 

@@ -9,36 +9,32 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
-use crate::error::Error;
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::Visibility;
-use crate::fuse::writes::state::Action;
-use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::writes::ticket::{Arrival, Ticket};
 use crate::key::RecordKind;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{self, NodeId};
 use crate::sync::Mutex;
 
 /// How long a ticket lasts if its thread sends nothing that ends it.
-const TICKET_LIFE: Duration = Duration::from_secs(5);
+pub(crate) const TICKET_LIFE: Duration = Duration::from_secs(5);
 
 /// The pending retries, by thread id.
 #[derive(Default)]
 pub(crate) struct Retries {
     threads: Mutex<HashMap<u32, Retry>>,
-    is_timer_set: AtomicBool,
 }
 
 tables!(Retries { threads });
 
-struct Retry {
+/// One thread's ticket, and what is kept for it.
+pub(crate) struct Retry {
     pub(crate) ticket: Ticket,
     until: Instant,
     /// An overwrite that is open on its own inode before the kernel knows of it.
@@ -108,138 +104,27 @@ impl Retries {
     pub(crate) fn forget_held(&self) {
         self.threads.lock().values_mut().for_each(|retry| retry.held = None);
     }
-}
 
-impl Fs {
-    /// Whether the caller's call may have used its one retry.
-    pub(crate) fn has_ticket(&self, who: Caller) -> bool {
-        self.retries.with(who, |_| Some(())).is_some()
-    }
-
-    /// Tells whether a request about `id` is a retry, and drops the thread's ticket if it cannot be part of one.
-    pub(crate) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
-        let mut ticket = self.retries.with(who, |retry| Some(retry.ticket.clone()));
-        // Callers in a foreign PID namespace share one ticket, and must not end each other's.
-        if ticket.take_if(|t| who.tid != 0 && !t.covers(call, id, self.view.last_name(id).as_ref())).is_some()
-        {
-            self.drop_ticket(who);
-        }
-        Caller { call, arrival: ticket.map_or(Arrival::First, |ticket| ticket.arrival(id)), ..who }
-    }
-
-    /// Records a LOOKUP; the call whose retry it is part of.
-    pub(crate) fn begin_second_lookup(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Call> {
-        let (call, is_covered) = self.retries.with(who, |retry| {
-            retry.held = None;
-            Some((retry.ticket.call, retry.ticket.look_up(&EntryName::new(dir, name)) || who.tid == 0))
-        })?;
-        if !is_covered {
-            self.drop_ticket(who);
-        }
-        is_covered.then_some(call)
-    }
-
-    /// Holds what a second lookup has found. The walk ends there unless that is a symbolic link.
-    pub(crate) fn end_second_lookup(
+    /// Gives a thread a ticket. Returns the open that was reserved for its earlier one.
+    pub(crate) fn insert(
         &self,
-        who: Caller,
-        at: Option<EntryName>,
-        found: Option<NodeId>,
-        held: Option<Held>,
-    ) {
-        self.cancel(self.retries.with(who, |retry| {
-            retry.held = held;
-            retry.ticket.end_walk(at?, found);
-            // The path ends elsewhere than at the reservation. The kernel may refuse that file, and send no OPEN.
-            retry.reserved.take_if(|reserved| Some(reserved.node()) != found)
-        }));
-    }
-
-    /// Issues a ticket, and returns the ESTALE that makes the kernel walk the path again.
-    pub(crate) fn request_retry(self: &Arc<Self>, who: Caller, id: NodeId) -> Error {
-        self.request_retry_to(who, id, None)
-    }
-
-    /// Issues a ticket whose second lookup leads to `reserved`.
-    pub(super) fn request_retry_to(
-        self: &Arc<Self>,
-        who: Caller,
-        id: NodeId,
+        tid: u32,
+        ticket: Ticket,
         reserved: Option<OpenedFile>,
-    ) -> Error {
-        self.issue_ticket(who.tid, Ticket::new(who.call, id, self.view.last_name(id)), reserved);
-        Error::lost_key()
-    }
-
-    /// Issues tickets for the opens that the last daemon answered with ESTALE when it let go.
-    pub(crate) fn inherit_retries(self: &Arc<Self>) {
-        for (tid, flags) in &self.inodes.inherited().refused_opens {
-            self.issue_ticket(*tid, Ticket::new(Call::Open(Flags(*flags)), store::NOWHERE, None), None);
-        }
-    }
-
-    fn issue_ticket(self: &Arc<Self>, tid: u32, ticket: Ticket, reserved: Option<OpenedFile>) {
+    ) -> Option<OpenedFile> {
         let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, held: None };
-        let earlier = self.retries.threads.lock().insert(tid, retry);
-        self.cancel(earlier.and_then(|retry| retry.reserved));
-        self.expire_later();
+        let earlier = self.threads.lock().insert(tid, retry);
+        earlier?.reserved
     }
 
-    /// Ends the ticket of a call that has its final answer.
-    pub(crate) fn end_retry(&self, who: Caller) {
-        if who.arrival != Arrival::First {
-            self.drop_ticket(who);
-        }
+    /// Drops a thread's ticket. Returns the open that was reserved for it.
+    pub(crate) fn remove(&self, tid: u32) -> Option<OpenedFile> {
+        let retry = self.threads.lock().remove(&tid);
+        retry?.reserved
     }
 
-    pub(crate) fn drop_ticket(&self, who: Caller) {
-        let retry = self.retries.threads.lock().remove(&who.tid);
-        self.cancel(retry.and_then(|retry| retry.reserved));
-    }
-
-    /// Undoes an open that the kernel will never hear of.
-    pub(super) fn cancel(&self, reserved: Option<OpenedFile>) {
-        let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) else {
-            return;
-        };
-        self.lookups.release_node(handle.open.node, 1);
-        let action = handle.writing.as_ref().map_or(Action::Nothing, |w| w.undo_open(handle.opened_by));
-        match (action, self.me.upgrade()) {
-            (Action::Nothing, _) => self.publisher.leave(&handle.open),
-            // The value's other writers have closed it, and it has waited for this open. A publication may block.
-            (Action::Publish, Some(fs)) => {
-                self.workers
-                    .run(move || fs.cache.after_forgetting(fs.publisher.finish(&handle, action), || ()));
-            }
-            _ => _ = self.publisher.finish(&handle, Action::Discard),
-        }
-    }
-
-    /// Drops all tickets, when the mount ends.
-    pub(crate) fn end_retries(&self) {
-        self.expire(Instant::now() + TICKET_LIFE);
-    }
-
-    /// Drops the tickets that end by `due`.
-    fn expire(&self, due: Instant) {
-        let expired: Vec<_> = self.retries.threads.lock().extract_if(|_, retry| retry.until <= due).collect();
-        expired.into_iter().for_each(|(_, retry)| self.cancel(retry.reserved));
-    }
-
-    /// Sets the timer, while there are tickets.
-    fn expire_later(self: &Arc<Self>) {
-        if self.retries.threads.lock().is_empty() || self.retries.is_timer_set.swap(true, Ordering::SeqCst) {
-            return;
-        }
-        let fs = Arc::downgrade(self);
-        let attempt = Box::new(move |is_due| {
-            if let Some(fs) = fs.upgrade().filter(|_| is_due) {
-                fs.retries.is_timer_set.store(false, Ordering::SeqCst);
-                fs.expire(Instant::now());
-                fs.expire_later();
-            }
-            is_due
-        });
-        self.workers.fences().park(self.workers.fences().changes(), Instant::now() + TICKET_LIFE, attempt);
+    /// Takes the tickets that end by `due`.
+    pub(crate) fn take_expired(&self, due: Instant) -> Vec<Retry> {
+        self.threads.lock().extract_if(|_, retry| retry.until <= due).map(|(_, retry)| retry).collect()
     }
 }

@@ -49,7 +49,7 @@ impl Fs {
 
     /// A scanner gets the content of an inode that is open. For any other it gets a handle whose reads fail.
     fn open_for_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
-        self.end_retry(who);
+        self.tickets.end_retry(who);
         let opened = self.publisher.open_ref(id, None).and_then(|open| {
             if let Some(writing) = open.staged_write() {
                 self.has_scanner.store(true, Ordering::Relaxed);

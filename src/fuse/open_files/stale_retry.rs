@@ -8,7 +8,6 @@ use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::schedule::{Finish, Plan, Run};
-use crate::fuse::writes::ticket::Arrival;
 use crate::store::NodeId;
 
 impl Fs {
@@ -31,21 +30,8 @@ impl Fs {
         };
         plan.after.extend(self.closing_of(id));
         self.schedule(plan, reply, run, move |fs, reply, done| {
-            finish(fs, reply, done.map_err(|e| fs.overtaken(who, id, e)));
+            finish(fs, reply, done.map_err(|e| fs.tickets.overtaken(who, id, e)));
         });
-    }
-
-    /// The answer to a request whose inode has lost its key. By path, the kernel looks it up once more and checks permissions anew.
-    pub(crate) fn overtaken(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
-        match who.arrival == Arrival::ByDescriptor {
-            _ if !self.view.has_lost_key(id, &e) => e,
-            // A caller that has it open asks about the inode, and not the key.
-            true if self.opens.node(id).is_some() => e,
-            false if !self.retries.held(who, id).is_some_and(|held| held.is_removed()) => {
-                self.request_retry(who, id)
-            }
-            true | false => Error::no_key(),
-        }
     }
 
     /// Changes an attribute of a key through an inode that may have been overwritten: on ext4 it is the key's all the same.

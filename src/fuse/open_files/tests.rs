@@ -44,7 +44,7 @@ fn replace(fs: &Fs, value: u32, renames: bool) {
 
 /// One OPEN.
 fn open_inode(fs: &Arc<Fs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
-    let who = fs.arrive(who, Call::Open(Flags(flags)), id);
+    let who = fs.tickets.arrive(who, Call::Open(Flags(flags)), id);
     let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
     fs.conclude_open(who, id, repeat(|| fs.open_looked_up(op, id)))
 }
@@ -135,7 +135,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     replace(&fs, 0, false);
     let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
     let overwrite = || {
-        fs.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
+        fs.tickets.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
         fs.resolve_retry(writer, fs.inodes.top(), b"key").unwrap();
         open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
     };
@@ -210,7 +210,8 @@ fn who_comes_back_without_a_path_opens_his_descriptor_again() {
 #[test]
 fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
     let (_dir, fs) = quiet();
-    fs.request_retry(Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER }, crate::store::NOWHERE);
+    fs.tickets
+        .request_retry(Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER }, crate::store::NOWHERE);
     misses(&fs, b"another");
     let made = half_written(&fs);
     fs.unlink(MAKER, &key()).unwrap();
