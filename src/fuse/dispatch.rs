@@ -21,7 +21,7 @@
 //!   during these requests. An unlink or a rename may be waiting for that inode while it holds the
 //!   directory's lock, which the invalidation needs.
 //! - Inside the daemon, an ESTALE error says which kind of retry can help. After `Error::raced`, the daemon
-//!   itself repeats the operation, away from the event loop. `schedule.rs` has the only loop that does so.
+//!   itself repeats the operation, away from the event loop. `scheduler/schedule.rs` has the only loop that does so.
 //!   After `Error::lost_key`, the kernel must look the name up again. Any other ESTALE comes from a removal
 //!   or a restart, and no retry helps.
 //! - An OPEN does not prove that the caller has looked the file up. CREATE turns the kernel's cached negative
@@ -69,8 +69,9 @@ use super::namespace::xattr::kind_of_attribute;
 use super::open_files::cut_off::CAPABILITY;
 use super::open_files::mapped_pages::Source;
 use super::open_files::request::{Position, WriteRequest};
+use super::publisher::ValuePublisher;
 use super::reply::{Answer, TimedAttr, errno};
-use super::schedule::{Plan, send};
+use super::scheduler::schedule::{Plan, send};
 use super::stand_in::About;
 use super::takeover::gate::Waiter;
 use super::writes::Flags;
@@ -128,9 +129,9 @@ impl InHand<'_> {
         self.note_new_name(locked.who, &at, NewName::Exclusive);
         let backlog = matches!(what, NewEntry::Directory)
             .then(|| self.store.backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
-        let plan = self.plan_names(locked, &[&at]);
+        let plan = self.scheduler.plan_names(locked, &[&at]);
         let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &at, &what, mode);
-        self.schedule_locked(locked, backlog.flatten(), plan, reply, run, send);
+        self.scheduler.schedule_locked(self, locked, backlog.flatten(), plan, reply, run, send);
     }
 
     /// UNLINK or RMDIR.
@@ -143,8 +144,16 @@ impl InHand<'_> {
     ) {
         let locked = self.locker(req, [name.parent; 2]);
         self.cache.note_missing(self.inodes.node_or_nowhere(name.parent), &name.name);
-        let plan = Plan { work: Work::Free, ..self.plan_names(locked, &[&name]) };
-        self.schedule_locked(locked, None, plan, reply, move |fs, _| run(fs, locked.who, &name), send);
+        let plan = Plan { work: Work::Free, ..self.scheduler.plan_names(locked, &[&name]) };
+        self.scheduler.schedule_locked(
+            self,
+            locked,
+            None,
+            plan,
+            reply,
+            move |fs, _| run(fs, locked.who, &name),
+            send,
+        );
     }
 }
 
@@ -191,7 +200,7 @@ impl Filesystem for Dispatcher {
         let who = fs.sender(req);
         let request = RequestName::new(parent, name);
         fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, move |fs, reply| {
-            fs.wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, request, reply));
+            fs.scheduler.wait_unlocked(&fs, who.tid, Some(parent), move |fs| fs.lookup(who, request, reply));
         });
     }
 
@@ -211,7 +220,7 @@ impl Filesystem for Dispatcher {
             return reply.answer(fs.attr_of_inherited(who, ino));
         }
         fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |fs, reply| {
-            fs.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
+            fs.scheduler.wait_unlocked(&fs, who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
         });
     }
 
@@ -246,7 +255,7 @@ impl Filesystem for Dispatcher {
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readlink, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
-        fs.schedule(Plan::READ, reply, move |fs, _| fs.readlink(who, ino), send);
+        fs.scheduler.schedule(&fs, Plan::READ, reply, move |fs, _| fs.readlink(who, ino), send);
     }
 
     fn mknod(
@@ -336,7 +345,7 @@ impl Filesystem for Dispatcher {
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
         let backlog = fs.store.backlog_of_rename(from.into(), to.into(), is_exchange);
-        let mut plan = fs.plan_names(locked, &[&old, &new]);
+        let mut plan = fs.scheduler.plan_names(locked, &[&old, &new]);
         let deferred =
             if is_exchange { None } else { fs.publisher.take_renamed(&mut plan.after, locked.who, from) };
         let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
@@ -348,7 +357,7 @@ impl Filesystem for Dispatcher {
             }
             Err(e) => reply.error(errno(&e)),
         };
-        fs.schedule_locked(locked, backlog, plan, reply, run, answer);
+        fs.scheduler.schedule_locked(&fs, locked, backlog, plan, reply, run, answer);
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
@@ -383,7 +392,7 @@ impl Filesystem for Dispatcher {
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
-        fs.schedule(Plan::READ, reply, move |fs, _| fs.root_may(who, ino, mask), send);
+        fs.scheduler.schedule(&fs, Plan::READ, reply, move |fs, _| fs.root_may(who, ino, mask), send);
     }
 
     fn create(
@@ -413,7 +422,7 @@ impl Filesystem for Dispatcher {
         fs.store.note_value_created(locked.who.tid);
         let later = Arc::clone(&fs);
         let create = move |reply| later.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
-        fs.create_behind_gate(locked, reply, create);
+        fs.scheduler.create_behind_gate(locked, reply, create);
     }
 
     fn tmpfile(
@@ -505,7 +514,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
         let who = fs.caller(req);
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.once_written(fh, move |fs| fs.flush(who, fh, reply)),
+            Inode::Node(_) => fs.scheduler.once_written(&fs, fh, move |fs| fs.flush(who, fh, reply)),
             Inode::Virtual(v) => fs.flush_virtual(who, v, fh, reply),
         }
     }
@@ -523,7 +532,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Release, ino);
         screen!(fs, req, reply, Asked::Release, About::Inode(ino));
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.once_written(fh, move |fs| fs.release_file(fh, reply)),
+            Inode::Node(_) => fs.scheduler.once_written(&fs, fh, move |fs| fs.release_file(fh, reply)),
             Inode::Virtual(v) => fs.release_virtual(v, fh, reply),
         }
     }
@@ -566,8 +575,7 @@ impl Filesystem for Dispatcher {
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsyncdir, About::Inode(ino));
-        let publisher = Arc::clone(&fs.publisher);
-        fs.on_pool(Work::Change, reply, move |_| publisher.sync_directories());
+        fs.scheduler.on_pool(&fs.publisher, Work::Change, reply, ValuePublisher::sync_directories);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -652,25 +660,32 @@ impl Filesystem for Dispatcher {
         match fs.inodes.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(Work::Change, reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
+                fs.scheduler
+                    .on_pool(&fs, Work::Change, reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(Work::Lookup, reply, move |fs| fs.find_batch(who, v, &argument));
+                fs.scheduler.on_pool(&fs, Work::Lookup, reply, move |fs| fs.find_batch(who, v, &argument));
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(Work::Change, reply, move |fs| fs.retain_batch(who, v, &argument));
+                fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.retain_batch(who, v, &argument));
             }
             Inode::Node(_) if cmd == link_ioctl::LINK => fs.link_batch(fs.caller(req), fh, in_data, reply),
             Inode::Node(_) if cmd == CONNECT => fs.connect(fs.caller(req), ino, reply),
             Inode::Node(_) if cmd == BORROW => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(Work::Lookup, reply, move |fs| fs.borrow(who, ino, &argument));
+                fs.scheduler.on_pool(&fs, Work::Lookup, reply, move |fs| fs.borrow(who, ino, &argument));
             }
             Inode::Node(_) if cmd == LOOK_UP => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.schedule(Plan::READ, reply, move |fs, _| fs.look_up_all(who, ino, &argument), send);
+                fs.scheduler.schedule(
+                    &fs,
+                    Plan::READ,
+                    reply,
+                    move |fs, _| fs.look_up_all(who, ino, &argument),
+                    send,
+                );
             }
             _ => reply.error(Errno::ENOTTY),
         }
@@ -710,7 +725,9 @@ impl Filesystem for Dispatcher {
         let (fs, range) = (self.begin(Operation::Other, ino), Allocation { mode, offset, length });
         screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.on_pool(Work::Change, reply, move |fs| fs.fallocate(fh, range)),
+            Inode::Node(_) => {
+                fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.fallocate(fh, range))
+            }
             Inode::Virtual(_) => reply.error(Errno::EPERM),
         }
     }
@@ -727,7 +744,9 @@ impl Filesystem for Dispatcher {
         let fs = self.begin_untimed();
         screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.once_written(fh, move |fs| reply.answer(fs.lseek(fh, offset, whence))),
+            Inode::Node(_) => {
+                fs.scheduler.once_written(&fs, fh, move |fs| reply.answer(fs.lseek(fh, offset, whence)))
+            }
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
         }
     }
@@ -751,7 +770,7 @@ impl Filesystem for Dispatcher {
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
         match (fs.inodes.inode(ino_in), fs.inodes.inode(ino_out)) {
             (Inode::Node(_), Inode::Node(_)) => {
-                fs.on_pool(Work::Change, reply, move |fs| fs.copy_range(from, to, len))
+                fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.copy_range(from, to, len))
             }
             _ => reply.error(Errno::EXDEV),
         }

@@ -26,7 +26,7 @@ mod passthrough;
 mod publisher;
 mod read_window;
 mod reply;
-mod schedule;
+mod scheduler;
 mod stand_in;
 mod takeover;
 #[cfg(test)]
@@ -57,6 +57,8 @@ use open_files::pending_write::Writes;
 use open_files::retried_lookups::Retries;
 use open_files::table::OpenFileTable;
 use publisher::ValuePublisher;
+use scheduler::RequestScheduler;
+use scheduler::schedule::Scheduled;
 use takeover::backings::Backings;
 use takeover::gate::Gate;
 use takeover::held::HeldRequests;
@@ -107,6 +109,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    scheduler: Arc<RequestScheduler>,
     tickets: Arc<RetryTickets>,
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
@@ -127,8 +130,14 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, aliases, channels, streams, stand_in, backings, tickets, publisher, held, locked, gate,
+    added_loops, aliases, channels, streams, stand_in, backings, scheduler, tickets, publisher, held, gate,
     opens, workers, cache, inodes, store
 } except {
-    access, view, lookups, retries, writes, settings, removals
+    access, view, lookups, locked, retries, writes, settings, removals
 });
+
+impl Scheduled for Fs {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}

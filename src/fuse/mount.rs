@@ -25,6 +25,7 @@ use super::open_files::retried_lookups::Retries;
 use super::open_files::table::OpenFileTable;
 use super::publisher::ValuePublisher;
 use super::reply::report_errors_to;
+use super::scheduler::RequestScheduler;
 use super::takeover::backings::Backings;
 use super::takeover::gate::Gate;
 use super::takeover::held::HeldRequests;
@@ -206,6 +207,10 @@ impl Fs {
         let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
         let tickets =
             RetryTickets::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
+        let scheduler = RequestScheduler::new(
+            &store, &settings, &inodes, &cache, &workers, &opens, &writes, &gate, &retries, &locked, &view,
+            &publisher, &tickets,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
@@ -219,6 +224,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            scheduler,
             tickets,
             publisher,
             access,

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::Fs;
 use super::event_loops::Loops;
 use super::inodes::Inodes;
-use super::schedule::Plan;
+use super::scheduler::schedule::Plan;
 use crate::at_once::may_wait;
 use crate::config::{Coordinator, MountSettings, StoreSettings};
 use crate::control::removals::Removals;
@@ -41,8 +41,8 @@ fn who_waits_for_the_disk_holds_up_nobody() {
         assert!(read.lock().recv().is_err());
         Ok("cold")
     };
-    fs.schedule(Plan::READ, reply.clone(), cold, tell);
-    fs.schedule(Plan::READ, reply, |_, _| Ok("warm"), tell);
+    fs.scheduler.schedule(&fs, Plan::READ, reply.clone(), cold, tell);
+    fs.scheduler.schedule(&fs, Plan::READ, reply, |_, _| Ok("warm"), tell);
     assert_eq!(answers.try_recv().unwrap(), "warm", "it is answered before the other, and at once");
     drop(disk);
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");

@@ -18,20 +18,17 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Fs;
 use crate::fuse::access::entry::{NamedEntry, RequestName};
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
-use crate::fuse::locked_dirs::Locked;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::TimedAttr;
-use crate::fuse::schedule::{Plan, RunOn};
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::table::NameGuard;
-use crate::fuse::{Fs, Inode};
 use crate::key::RecordKind;
-use crate::store::{NodeId, ROOT};
-use crate::workers::pool::Work;
+use crate::store::NodeId;
 
 /// What MKDIR, MKNOD and SYMLINK make.
 pub(crate) enum NewEntry {
@@ -42,35 +39,6 @@ pub(crate) enum NewEntry {
 }
 
 impl Fs {
-    /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
-    /// on the pool then, since making or removing a tenant syncs.
-    pub(in crate::fuse) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
-        let waits = dirs.iter().all(|dir| match self.inodes.inode(*dir) {
-            Inode::Node(id) => id != ROOT,
-            Inode::Virtual(v) => v.is_by_key(),
-        });
-        Plan { work: Work::Name, waits, ..Plan::change(!waits) }
-    }
-
-    /// The plan of a change of existing names. It follows the last closes at and below them.
-    pub(in crate::fuse) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
-        let mut plan = self.plan_locked(locked);
-        for RequestName { parent, name } in names {
-            let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };
-            // The rename of a directory counts what is in it.
-            let is_slow = |id| {
-                self.store.is_large(id)
-                    || self.store.is_cold(id)
-                    || names.len() > 1 && self.store.is_directory(id)
-            };
-            if plan.on != RunOn::Pool && self.store.child(dir, name).is_some_and(is_slow) {
-                plan.on = RunOn::Pool;
-            }
-            plan.after.extend(self.closing_below(dir, name));
-        }
-        plan
-    }
-
     /// MKDIR, MKNOD or SYMLINK. The new entry is counted as referred to.
     pub(crate) fn make(
         &self,

@@ -8,7 +8,7 @@ use crate::fuse::access::batch_caller::BatchCaller;
 use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
-use crate::fuse::schedule::repeat;
+use crate::fuse::scheduler::schedule::repeat;
 use crate::os::access::READ;
 
 impl Fs {

@@ -13,7 +13,7 @@ use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
 use crate::fuse::open_files::retried_lookups::Held;
 use crate::fuse::reply::{Answer, TimedAttr, negative};
-use crate::fuse::schedule::{Plan, send};
+use crate::fuse::scheduler::schedule::{Plan, send};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::ticket::Call;
 use crate::fuse::writes::{EntryName, Flags};
@@ -58,7 +58,7 @@ impl Fs {
         let mut unseen = self.writes.creating(at.dir, &*at.name);
         unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == Visibility::Hidden);
         let look = move |fs: &Arc<Fs>| {
-            let plan = Plan { after: fs.closing_at(at.dir, Some(&at.name)), ..Plan::READ };
+            let plan = Plan { after: fs.scheduler.closing_at(at.dir, Some(&at.name)), ..Plan::READ };
             let run = move |fs: &Arc<Fs>, _: &_| {
                 let found = fs.resolve_retry(who, at.dir, &at.name)?;
                 if found.is_absent() {
@@ -67,7 +67,7 @@ impl Fs {
                 let may_cache = !found.is_absent() || fs.store.note_missing(who.tid, at.dir, &at.name);
                 Ok(found.at_most(if may_cache { ttl } else { NO_CACHE }))
             };
-            fs.schedule(plan, reply, run, send);
+            fs.scheduler.schedule(fs, plan, reply, run, send);
         };
         if unseen.is_empty() {
             return look(self);
@@ -207,13 +207,19 @@ impl Fs {
             }
         };
         let after = match fh {
-            _ if self.view.is_listed_early(id) => self.closing_at(id, None),
-            Some(_) => self.last_closes_of(id),
-            None => self.closing_of(id),
+            _ if self.view.is_listed_early(id) => self.scheduler.closing_at(id, None),
+            Some(_) => self.scheduler.last_closes_of(id),
+            None => self.scheduler.closing_of(id),
         };
-        self.schedule(Plan { after, ..Plan::READ }, reply, run, move |fs, reply: ReplyAttr, got| {
-            reply.answer(got.map_err(|e| fs.tickets.overtaken(who, id, e)));
-        });
+        self.scheduler.schedule(
+            self,
+            Plan { after, ..Plan::READ },
+            reply,
+            run,
+            move |fs, reply: ReplyAttr, got| {
+                reply.answer(got.map_err(|e| fs.tickets.overtaken(who, id, e)));
+            },
+        );
     }
 
     /// The attributes of a file that was opened when an earlier daemon served. Before Linux 6.16 a path may still lead to its inode, so

@@ -91,18 +91,22 @@ impl Fs {
     /// READDIR and READDIRPLUS, once the last closes that may be on their way in the directory have ended.
     pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
         let dir = self.inodes.node(ino).ok();
-        self.once_closed(dir.map(|dir| self.closing_at(dir, None)).unwrap_or_default(), move |fs| {
-            // A lookup may wait for the disk, and a start or the listing of a new file for the kernel.
-            // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
-            let is_slow = matches!(reply, Listing::Plus(_))
-                || offset == 0
-                || fs.store.has_expiry()
-                || matches!(fs.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
-                || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
-            let lister = Arc::clone(fs);
-            let list = move || lister.answer_listing(who, ino, offset, reply);
-            if is_slow { fs.workers.run_as(Work::Lookup, list) } else { list() }
-        });
+        self.scheduler.once_closed(
+            self,
+            dir.map(|dir| self.scheduler.closing_at(dir, None)).unwrap_or_default(),
+            move |fs| {
+                // A lookup may wait for the disk, and a start or the listing of a new file for the kernel.
+                // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
+                let is_slow = matches!(reply, Listing::Plus(_))
+                    || offset == 0
+                    || fs.store.has_expiry()
+                    || matches!(fs.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
+                    || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
+                let lister = Arc::clone(fs);
+                let list = move || lister.answer_listing(who, ino, offset, reply);
+                if is_slow { fs.workers.run_as(Work::Lookup, list) } else { list() }
+            },
+        );
     }
 
     /// Fills and sends a reply. The last one completes the kernel's cache (`kernel_cache/listings.rs`).

@@ -34,7 +34,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{KEPT_ACCESS, Subject};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, TimedAttr};
-use crate::fuse::schedule::Plan;
+use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::{Fs, Inode, NO_CACHE};
 use crate::os::{self, SetTime, Timespec};
 use crate::store::writing::attributes;
@@ -86,10 +86,14 @@ impl Fs {
             fs.tickets.end_retry(who);
             let attr = fs.view.keeping_length(id, attr, size.is_some());
             let (key, later) = (fs.key_with_outdated_entry(id, &set), Arc::clone(fs));
-            fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.view.last_name(key)), move || {
-                key.inspect(|key| later.cache.forget_attributes(*key));
-                reply.attr(&ttl, &attr);
-            });
+            fs.scheduler.after_forgetting_or(
+                FORGET_WAIT,
+                key.and_then(|key| fs.view.last_name(key)),
+                move || {
+                    key.inspect(|key| later.cache.forget_attributes(*key));
+                    reply.attr(&ttl, &attr);
+                },
+            );
         };
         // A value that is cut may have to be read: all of it before, or what is left for its checksum. One that is being written
         // may be on its way into place.
@@ -102,8 +106,16 @@ impl Fs {
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.view.unpublished(who, id).is_some()));
         let is_slow = cuts || self.store.is_attached(id) || self.store.is_cold(id);
         // The last close of an overwrite changes its directory's times.
-        let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.closing_at(id, None) };
-        self.schedule_on_node(who, id, Plan { after, ..Plan::change(is_slow) }, reply, run, answer);
+        let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.scheduler.closing_at(id, None) };
+        self.scheduler.schedule_on_node(
+            self,
+            who,
+            id,
+            Plan { after, ..Plan::change(is_slow) },
+            reply,
+            run,
+            answer,
+        );
     }
 
     /// The key of a changed inode, if the kernel's entry for it may lead to another inode that lacks the change. That is so if the inode

@@ -37,7 +37,7 @@ use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::schedule::Plan;
+use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::{Fs, Inode};
 use crate::key::Epoch;
 use crate::os::acl::Acl;
@@ -112,7 +112,15 @@ impl Fs {
             name.as_ref().map_or_else(|| fs.xattr_names(who, id), |name| fs.xattr(who, id, name))
         };
         // The record of a directory may have to be made first.
-        self.schedule_on_node(who, id, Plan { waits: true, ..Plan::READ }, reply, run, answer);
+        self.scheduler.schedule_on_node(
+            self,
+            who,
+            id,
+            Plan { waits: true, ..Plan::READ },
+            reply,
+            run,
+            answer,
+        );
     }
 
     /// Runs a SETXATTR or REMOVEXATTR.
@@ -131,7 +139,15 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<()>| {
             reply.answer(done.inspect(|()| fs.tickets.end_retry(who)));
         };
-        self.schedule_on_node(who, id, Plan::change(self.store.is_cold(id)), reply, run, answer);
+        self.scheduler.schedule_on_node(
+            self,
+            who,
+            id,
+            Plan::change(self.store.is_cold(id)),
+            reply,
+            run,
+            answer,
+        );
     }
 
     /// Whether a node is the root or a tenant's directory, which have no record.

@@ -13,7 +13,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::inodes::unfinished::Put;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::schedule::Plan;
+use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
 use crate::os::{self, Attr};
 use crate::workers::pool::Work;
@@ -52,7 +52,8 @@ impl Fs {
             }
             return reply.ok();
         };
-        let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
+        let (value, attr, after) =
+            (Arc::clone(&writing), writing.attr(), self.scheduler.closing_beside(&writing));
         let frees_room = writing.integrity.is_doomed() && !self.store.has_ample_room();
         let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
         let run = move |fs: &Arc<Fs>, _: &_| {
@@ -80,7 +81,7 @@ impl Fs {
             }
         };
         let work = if frees_room { Work::Free } else { Work::Change };
-        self.schedule(Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
+        self.scheduler.schedule(self, Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
     }
 
     /// Why a staged value cannot be published as it is, if the closer has only inherited the descriptor. That
@@ -191,7 +192,7 @@ impl Fs {
             let value = Arc::clone(&writing);
             let run = move |fs: &Arc<Fs>, _: &_| fs.publisher.publish(&value, false);
             let plan = Plan { waits: false, ..Plan::change(is_slow) };
-            return self.schedule(plan, handle, run, move |fs, handle, published| {
+            return self.scheduler.schedule(self, plan, handle, run, move |fs, handle, published| {
                 done(fs.publisher.end_write(&writing, Some(&handle.open), published))
             });
         }

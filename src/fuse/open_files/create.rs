@@ -13,7 +13,7 @@ use crate::fuse::access::entry::{NamedEntry, RequestName};
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::locked_dirs::Locked;
-use crate::fuse::schedule::send;
+use crate::fuse::scheduler::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::{Event, InodeUse};
@@ -32,11 +32,11 @@ impl Fs {
         flags: Flags,
         reply: ReplyCreate,
     ) {
-        let (who, plan) = (locked.who, self.plan_locked(locked));
+        let (who, plan) = (locked.who, self.scheduler.plan_locked(locked));
         let run = move |fs: &Arc<Fs>, reply: &_| {
             fs.create_in(Opening { who, flags, reply }, &fs.access.named(who, &name)?, mode)
         };
-        self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, send);
+        self.scheduler.schedule_locked(self, locked, None, plan, OpenReply::Create(reply), run, send);
     }
 
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the

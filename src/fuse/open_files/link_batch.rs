@@ -14,7 +14,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::schedule::Plan;
+use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::{EntryName, rules};
 use crate::os::Pace;
 use crate::os::kernel::longest_fuse_name;
@@ -57,7 +57,7 @@ impl Fs {
         let own = Arc::clone(&call);
         let run = move |fs: &Arc<Fs>, _: &_| may_wait().and_then(|()| fs.link_rest(&own));
         let plan = Plan { work: Work::Change, waits: true, ..Plan::READ };
-        self.schedule(plan, reply, run, move |fs, reply: ReplyIoctl, done| {
+        self.scheduler.schedule(self, plan, reply, run, move |fs, reply: ReplyIoctl, done| {
             let (mut errors, links) = (call.errors.lock(), &call.batch.links);
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.

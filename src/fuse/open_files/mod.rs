@@ -13,14 +13,12 @@ mod open;
 pub(super) mod opened;
 mod overwrite;
 mod parts;
-mod pending_close;
 pub(super) mod pending_write;
 mod progress;
 mod read_ahead;
 pub(super) mod request;
 pub(super) mod retried_lookups;
 mod scanner;
-mod stale_retry;
 mod sync;
 pub(super) mod table;
 #[cfg(test)]

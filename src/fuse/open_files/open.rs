@@ -34,7 +34,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::Answer;
-use crate::fuse::schedule::{Plan, RunOn};
+use crate::fuse::scheduler::schedule::{Plan, RunOn};
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict, Visibility};
 use crate::fuse::writes::state::{InodeUse, Write};
@@ -75,8 +75,9 @@ impl Fs {
             () => RunOn::Loop,
         };
         let work = if changes { Work::Change } else { Work::Lookup };
-        self.schedule(
-            Plan { on, work, waits: true, after: self.closing_of(id) },
+        self.scheduler.schedule(
+            self,
+            Plan { on, work, waits: true, after: self.scheduler.closing_of(id) },
             OpenReply::Open(reply),
             move |fs, reply| fs.open_looked_up(Opening { who, flags, reply }, id),
             move |fs, reply, done| match (fs.conclude_open(who, id, done), reply) {

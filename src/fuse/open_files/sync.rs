@@ -9,7 +9,7 @@ use super::table::Handle;
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
-use crate::fuse::schedule::Plan;
+use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::state::{Event, Write};
 
 /// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
@@ -27,10 +27,10 @@ impl Fs {
         };
         let run = move |fs: &Arc<Fs>, _: &Reply| fs.sync_handle(&handle, data_only);
         let answer = |fs: &Arc<Fs>, reply: Reply, done: Result<Stale>| match done {
-            Ok(stale) => fs.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
+            Ok(stale) => fs.scheduler.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
             Err(e) => reply(Err(e)),
         };
-        self.schedule(Plan::change(true), reply, run, answer);
+        self.scheduler.schedule(self, Plan::change(true), reply, run, answer);
     }
 
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {

@@ -14,7 +14,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
-use crate::fuse::schedule::repeat;
+use crate::fuse::scheduler::schedule::repeat;
 use crate::fuse::tests::quiet;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::ticket::Call;

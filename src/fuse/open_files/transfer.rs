@@ -128,7 +128,10 @@ impl Fs {
                 && self.opens.require_handle(request.fh).is_ok_and(|it| it.edited().is_some())
         };
         let may_evict = || needs_grant() || needs_room() || may_sync();
-        if !request.is_direct(data.len()) && !may_evict() && self.written_behind(request.fh).is_none() {
+        if !request.is_direct(data.len())
+            && !may_evict()
+            && self.scheduler.written_behind(request.fh).is_none()
+        {
             return self.write_and_answer(request, data, false, reply);
         }
         let bytes = WriteBuffer::memory_for(request.offset, data.len());

@@ -38,7 +38,7 @@ use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::reply::Answer;
-use crate::fuse::schedule::{Plan, RunOn, send};
+use crate::fuse::scheduler::schedule::{Plan, RunOn, send};
 use crate::fuse::writes::state::{Action, Event, InodeUse, Origin};
 use crate::fuse::writes::{EntryName, Flags};
 use crate::fuse::{Fs, Inode};
@@ -62,7 +62,7 @@ impl Fs {
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
         let run = move |fs: &Arc<Fs>, reply: &_| fs.create_unnamed(Opening { who, flags, reply }, dir, mode);
-        self.schedule(self.plan_locked(locked), reply, run, send);
+        self.scheduler.schedule(self, self.scheduler.plan_locked(locked), reply, run, send);
     }
 
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
@@ -102,12 +102,12 @@ impl Fs {
             });
         };
         // No removal makes it wait under the directory's lock: one that has begun has cancelled the file.
-        let plan = Plan { on: RunOn::Pool, ..self.plan_names(locked, &[&new]) };
+        let plan = Plan { on: RunOn::Pool, ..self.scheduler.plan_names(locked, &[&new]) };
         let run = move |fs: &Arc<Fs>, _: &_| {
             fs.link_unnamed(who, &writing, &fs.access.named_by_path(&new)?)?;
             fs.view.entry_of(who, id)
         };
-        self.schedule(plan, reply, run, send);
+        self.scheduler.schedule(self, plan, reply, run, send);
     }
 
     /// Publishes an unnamed file under a name that is free. It stays unnamed if the name is refused, and is discarded if the

@@ -9,17 +9,12 @@
 //! the error. A read waits for such a write only if their ranges overlap.
 
 use std::ops::Range;
-use std::sync::Arc;
 
-use fuser::FileHandle;
-
-use super::pending_write::PendingWrite;
 use super::request::WriteRequest;
 use super::table::Handle;
 use super::value_file::AnsweredWrite;
 use crate::fuse::writes::state::Write;
 use crate::fuse::{Fs, MAX_WRITE_BYTES};
-use crate::workers::pool::Work;
 
 impl Fs {
     /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
@@ -49,26 +44,5 @@ impl Fs {
             return None;
         }
         writing.file.begin_answered_write(range)
-    }
-
-    /// The value of a handle, if it has a write that is answered and not ended.
-    pub(super) fn written_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
-        self.opens.handle(fh.0)?.write().filter(|writing| writing.file.is_behind()).cloned()
-    }
-
-    /// Runs a request about a handle once its answered writes have ended. The event loop does not wait for that.
-    pub(in crate::fuse) fn once_written(
-        self: &Arc<Self>,
-        fh: FileHandle,
-        then: impl FnOnce(&Arc<Fs>) + Send + 'static,
-    ) {
-        let Some(writing) = self.written_behind(fh) else { return then(self) };
-        let fs = Arc::clone(self);
-        // The request may be a RELEASE. The write that it waits for has its room already.
-        self.workers.run_as(Work::Free, move || {
-            writing.await_write();
-            drop(writing);
-            then(&fs);
-        });
     }
 }

@@ -1,6 +1,6 @@
 //! `--defer-temp-files`: a closed temporary file waits in staging, so that its rename publishes it in one step.
 //!
-//! To every other request such a value counts as published: a request that names it publishes it first (`pending_close.rs`). So do
+//! To every other request such a value counts as published: a request that names it publishes it first (`scheduler/pending_close.rs`). So do
 //! the timer and the end of the mount.
 //!
 //! # Temporary files (docs/reference/writing.md)

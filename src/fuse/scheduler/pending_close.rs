@@ -6,8 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::pending_write::PendingWrite;
-use crate::fuse::Fs;
+use fuser::FileHandle;
+
+use super::RequestScheduler;
+use super::schedule::Scheduled;
+use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::store::NodeId;
 use crate::workers::pool::Work;
 use crate::workers::proc_task;
@@ -17,7 +20,7 @@ const CLOSE_WAIT: Duration = Duration::from_millis(1);
 /// How long a last close is waited for in all.
 const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
 
-impl Fs {
+impl RequestScheduler {
     /// The writes for a node's key whose last close may be on its way, and the node's own if it is behind its answers.
     pub(crate) fn closing_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let own = self.opens.node(id).and_then(|open| open.writing.clone());
@@ -37,42 +40,45 @@ impl Fs {
     }
 
     /// The other writes of a staged value's key whose last close may be on its way. The last close wins, so theirs must end first.
-    pub(super) fn closing_beside(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
+    pub(crate) fn closing_beside(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
         let at = writing.is_staged().then(|| writing.place());
         let closing = at.into_iter().flat_map(|at| self.closing_at(at.dir, Some(&at.name)));
         closing.filter(|other| other.node != writing.node).collect()
     }
 
     /// Those under a name and, if that is a directory, in it: they would keep it from being removed or replaced.
-    pub(crate) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
+    pub(super) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
         let below = self.writes.has_staged().then(|| self.store.child(dir, name)).flatten();
         [self.closing_at(dir, Some(name)), below.map(|id| self.closing_at(id, None)).unwrap_or_default()]
             .concat()
     }
 
     /// Runs `then` at once, or when the last closes that may be on their way have ended.
-    pub(crate) fn once_closed(
-        self: &Arc<Self>,
+    pub(crate) fn once_closed<Room: Scheduled>(
+        &self,
+        room: &Arc<Room>,
         mut closing: Vec<Arc<PendingWrite>>,
-        then: impl FnOnce(&Arc<Self>) + Send + 'static,
+        then: impl FnOnce(&Arc<Room>) + Send + 'static,
     ) {
         if closing.is_empty() {
-            return then(self);
+            return then(room);
         }
-        let fs = Arc::clone(self);
+        let room = Arc::clone(room);
         self.workers.run_waiting(move || {
             for writing in &closing {
                 writing.await_write();
             }
             closing.retain(|writing| writing.may_be_closing() || !writing.is_staged());
-            fs.wait_for_close(&closing);
-            Arc::clone(&fs).workers.run_as(Work::Lookup, move || then(&fs));
+            let scheduler = room.scheduler();
+            scheduler.wait_for_close(&closing);
+            let room = Arc::clone(&room);
+            scheduler.workers.run_as(Work::Lookup, move || then(&room));
         });
     }
 
     /// If the caller has seen close(2) return, the kernel has sent the RELEASE before this request, and an event loop has read it. So
     /// none is on its way once every loop has been seen idle.
-    fn wait_for_close(self: &Arc<Self>, closing: &[Arc<PendingWrite>]) {
+    fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
         self.publisher.publish_deferred(closing);
         closing
             .iter()
@@ -91,5 +97,27 @@ impl Fs {
                 return closing.iter().zip(flushes).for_each(|(writing, seen)| writing.note_still_open(seen));
             }
         }
+    }
+
+    /// The value of a handle, if it has a write that is answered and not ended.
+    pub(crate) fn written_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
+        self.opens.handle(fh.0)?.write().filter(|writing| writing.file.is_behind()).cloned()
+    }
+
+    /// Runs a request about a handle once its answered writes have ended. The event loop does not wait for that.
+    pub(crate) fn once_written<Room: Send + Sync + 'static>(
+        &self,
+        room: &Arc<Room>,
+        fh: FileHandle,
+        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+    ) {
+        let Some(writing) = self.written_behind(fh) else { return then(room) };
+        let room = Arc::clone(room);
+        // The request may be a RELEASE. The write that it waits for has its room already.
+        self.workers.run_as(Work::Free, move || {
+            writing.await_write();
+            drop(writing);
+            then(&room);
+        });
     }
 }

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Fs;
-use super::open_files::pending_write::PendingWrite;
-use super::reply::Answer;
+use super::RequestScheduler;
 use crate::at_once::{at_once, briefly};
 use crate::error::{Kind, Result};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::reply::Answer;
 use crate::workers::parked::Waited;
 use crate::workers::pool::Work;
 
 /// Where a request is tried first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RunOn {
+pub(crate) enum RunOn {
     /// The event loop, unless the request needs blocking work or other changes are slow.
     Loop,
     /// The event loop, if all that the request reads is in memory. It changes nothing before it has read that.
@@ -22,7 +22,7 @@ pub(super) enum RunOn {
 }
 
 /// When and where a request runs.
-pub(super) struct Plan {
+pub(crate) struct Plan {
     pub(crate) on: RunOn,
     /// Its kind, if it comes to the pool.
     pub(crate) work: Work,
@@ -33,7 +33,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) const READ: Plan =
+    pub(crate) const READ: Plan =
         Plan { on: RunOn::LoopIfCached, work: Work::Lookup, waits: false, after: Vec::new() };
 
     pub(crate) fn change(is_slow: bool) -> Plan {
@@ -42,13 +42,18 @@ impl Plan {
     }
 }
 
+/// A room whose requests are scheduled. Their closures borrow it, so a request that stays on its event loop clones no `Arc`.
+pub(crate) trait Scheduled: Send + Sync + 'static {
+    fn scheduler(&self) -> &RequestScheduler;
+}
+
 /// One attempt at a request. It borrows the reply, through which an open registers its backing file.
-pub(super) trait Run<R, T>: Fn(&Arc<Fs>, &R) -> Result<T> + Send + 'static {}
-impl<R, T, F: Fn(&Arc<Fs>, &R) -> Result<T> + Send + 'static> Run<R, T> for F {}
+pub(crate) trait Run<Room, R, T>: Fn(&Arc<Room>, &R) -> Result<T> + Send + 'static {}
+impl<Room, R, T, F: Fn(&Arc<Room>, &R) -> Result<T> + Send + 'static> Run<Room, R, T> for F {}
 
 /// Sends the result of the last attempt.
-pub(super) trait Finish<R, T>: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static {}
-impl<R, T, F: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static> Finish<R, T> for F {}
+pub(crate) trait Finish<Room, R, T>: FnOnce(&Arc<Room>, R, Result<T>) + Send + 'static {}
+impl<Room, R, T, F: FnOnce(&Arc<Room>, R, Result<T>) + Send + 'static> Finish<Room, R, T> for F {}
 
 /// How often a request that loses races is tried: a tenth of a second in all.
 const MOST_TRIES: u32 = 128;
@@ -57,7 +62,7 @@ const QUICK_TRIES: u32 = 8;
 const PAUSE: Duration = Duration::from_micros(10);
 
 /// Repeats an attempt while it loses a race. Not for the event loop.
-pub(super) fn repeat<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+pub(crate) fn repeat<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     for tries in 1..MOST_TRIES {
         match attempt() {
             Err(e) if e.is_repeatable() => std::thread::sleep(PAUSE * tries.saturating_sub(QUICK_TRIES)),
@@ -67,28 +72,31 @@ pub(super) fn repeat<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     attempt()
 }
 
-impl Fs {
+impl RequestScheduler {
     /// Runs a request by its plan. One that a fence refuses ([`Kind::Busy`]) runs again whenever a fence opens, and a last time when
     /// `--fence-wait` is over.
-    pub(super) fn schedule<R: Send + 'static, T>(
-        self: &Arc<Self>,
+    pub(crate) fn schedule<Room: Scheduled, R: Send + 'static, T>(
+        &self,
+        room: &Arc<Room>,
         Plan { on, work, waits, after }: Plan,
         reply: R,
-        run: impl Run<R, T>,
-        finish: impl Finish<R, T>,
+        run: impl Run<Room, R, T>,
+        finish: impl Finish<Room, R, T>,
     ) {
         if !after.is_empty() {
             let plan = Plan { on, work, waits, after: Vec::new() };
-            return self.once_closed(after, move |fs| fs.schedule(plan, reply, run, finish));
+            return self.once_closed(room, after, move |room| {
+                room.scheduler().schedule(room, plan, reply, run, finish)
+            });
         }
         // Replacing or deleting an attached value syncs its bucket.
         let may_sync = self.publisher.always_syncs() || self.store.settings().attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
         let seen = self.workers.fences().changes();
         let done = match on {
-            RunOn::LoopIfCached => Some(at_once(|| run(self, &reply))),
+            RunOn::LoopIfCached => Some(at_once(|| run(room, &reply))),
             RunOn::Loop if self.workers.is_quick() => {
-                Some(self.workers.pace().of(|| briefly(|| run(self, &reply))))
+                Some(self.workers.pace().of(|| briefly(|| run(room, &reply))))
             }
             RunOn::Loop | RunOn::Pool => None,
         };
@@ -97,28 +105,35 @@ impl Fs {
             None => false,
             Some(Err(e)) if e.kind() == Kind::WouldWait || e.is_repeatable() => false,
             Some(Err(e)) if waits && e.kind() == Kind::Busy => true,
-            Some(done) => return finish(self, reply, done),
+            Some(done) => return finish(room, reply, done),
         };
         let deadline = Instant::now() + if waits { self.settings.fence_wait } else { Duration::ZERO };
-        let (fs, mut unanswered) = (Arc::clone(self), Some((reply, finish)));
+        let own = Arc::clone(room);
+        let mut unanswered = Some((reply, finish));
         let mut attempt: Waited = Box::new(move |is_last| {
             let Some((reply, finish)) = unanswered.take() else { return true };
-            match repeat(|| run(&fs, &reply)) {
+            match repeat(|| run(&own, &reply)) {
                 Err(e) if !is_last && e.kind() == Kind::Busy => unanswered = Some((reply, finish)),
-                done => finish(&fs, reply, done),
+                done => finish(&own, reply, done),
             }
             unanswered.is_none()
         });
         if is_fenced {
             return self.wait_for_fence(seen, deadline, attempt);
         }
-        let (fs, slow) = (Arc::clone(self), is_slow.then(|| self.workers.begin_slow_change()));
+        let room = Arc::clone(room);
+        let slow = is_slow.then(|| self.workers.begin_slow_change());
         self.workers.run_as(work, move || {
-            let (_slow, seen) = (slow, fs.workers.fences().changes());
-            let is_done =
-                if on == RunOn::Loop { fs.workers.pace().of(|| attempt(!waits)) } else { attempt(!waits) };
+            let _slow = slow;
+            let scheduler = room.scheduler();
+            let seen = scheduler.workers.fences().changes();
+            let is_done = if on == RunOn::Loop {
+                scheduler.workers.pace().of(|| attempt(!waits))
+            } else {
+                attempt(!waits)
+            };
             if !is_done {
-                fs.wait_for_fence(seen, deadline, attempt);
+                scheduler.wait_for_fence(seen, deadline, attempt);
             }
         });
     }
@@ -134,18 +149,19 @@ impl Fs {
     }
 
     /// Runs a request once, on the pool.
-    pub(super) fn on_pool<T>(
-        self: &Arc<Self>,
+    pub(crate) fn on_pool<Room: Send + Sync + 'static, T>(
+        &self,
+        room: &Arc<Room>,
         work: Work,
         reply: impl Answer<T>,
-        run: impl FnOnce(&Fs) -> Result<T> + Send + 'static,
+        run: impl FnOnce(&Arc<Room>) -> Result<T> + Send + 'static,
     ) {
-        let fs = Arc::clone(self);
-        self.workers.run_as(work, move || reply.answer(run(&fs)));
+        let room = Arc::clone(room);
+        self.workers.run_as(work, move || reply.answer(run(&room)));
     }
 }
 
 /// The [`Finish`] of a request whose result is its answer.
-pub(super) fn send<T>(_: &Arc<Fs>, reply: impl Answer<T>, result: Result<T>) {
+pub(crate) fn send<Room, T>(_: &Arc<Room>, reply: impl Answer<T>, result: Result<T>) {
     reply.answer(result);
 }

@@ -1,0 +1,201 @@
+//! Runs the requests for which the kernel holds a directory's lock. `locked_dirs.rs` says how they wait without it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::{INodeNo, ReplyCreate};
+
+use super::RequestScheduler;
+use super::schedule::{Finish, Plan, Run, RunOn, Scheduled};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
+use crate::fuse::access::entry::RequestName;
+use crate::fuse::caller::Caller;
+use crate::fuse::locked_dirs::{Locked, Obstacle, RETRY_LIFE, Retry, Stage};
+use crate::fuse::reply::errno;
+use crate::fuse::takeover::gate::Waiter;
+use crate::fuse::writes::ticket::Call;
+use crate::store::{Backlog, NOWHERE, ROOT};
+use crate::workers::pool::Work;
+
+/// A backlog has no deadline: each of its steps makes progress.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
+
+impl RequestScheduler {
+    /// Runs a request as [`RequestScheduler::schedule`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
+    #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
+    pub(crate) fn schedule_locked<Room: Scheduled, R: Send + 'static, T>(
+        &self,
+        room: &Arc<Room>,
+        locked: Locked,
+        backlog: Option<Backlog>,
+        plan: Plan,
+        reply: R,
+        run: impl Run<Room, R, T>,
+        answer: impl Finish<Room, R, T>,
+    ) {
+        let [dir, _] = locked.dirs;
+        let stage =
+            self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
+        // Calls that the last daemon sent into their retry are not known, and may queue for one wait.
+        let may_be_inherited =
+            self.inodes.follows_another_daemon() && self.locked.age() < self.settings.fence_wait + RETRY_LIFE;
+        let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
+        let is_retry = stage.is_some();
+        if may_retry && let Some(backlog) = backlog {
+            return answer(
+                room,
+                reply,
+                Err(self.retry_unlocked(locked, Stage::Sent(Obstacle::Backlog(backlog)))),
+            );
+        }
+        let waits = plan.waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
+        let answer = move |room: &Arc<Room>, reply: R, done: Result<T>| match done {
+            // A removal that has overtaken the request uses up the retry too.
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
+                let stale = room.scheduler().retry_unlocked(locked, Stage::Sent(Obstacle::Fence(dir)));
+                answer(room, reply, Err(stale));
+            }
+            Err(e) if e.kind() == Kind::Stale && is_retry => {
+                answer(room, reply, Err(Error::new(Kind::Busy, "another removal has overtaken the call")));
+            }
+            done => {
+                if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
+                    let scheduler = room.scheduler();
+                    scheduler.locked.note_timed_out(dir, Instant::now() + scheduler.settings.fence_wait);
+                }
+                answer(room, reply, done);
+            }
+        };
+        let plan = Plan { waits: waits && !may_retry, ..plan };
+        let Some(backlog) = backlog else { return self.schedule(room, plan, reply, run, answer) };
+        self.once_cleared(room, Obstacle::Backlog(backlog), move |room, _| {
+            room.scheduler().schedule(room, plan, reply, run, answer)
+        });
+    }
+
+    /// Lets a CREATE through the gate of a hand-over, or has it wait there, without its directory's lock if it can.
+    pub(crate) fn create_behind_gate(
+        &self,
+        locked: Locked,
+        reply: ReplyCreate,
+        create: impl FnOnce(ReplyCreate) + Send + 'static,
+    ) {
+        if !locked.may_retry {
+            // The gate may refuse a request, which needs a retry.
+            return create(reply);
+        }
+        let opener = Caller { call: locked.call, ..locked.who };
+        // The retry must be told from other calls, and must send a request before it takes the lock. A call that has
+        // reached a stand-in may have used its retry on the way there.
+        let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
+        if !self.gate.is_closed() || !can_wait_unlocked {
+            return self.gate.pass(opener, Waiter::Create, reply, ReplyCreate::error, create);
+        }
+        // The next daemon inherits the ticket, if the retry comes too late for this one.
+        self.tickets.request_retry(opener, NOWHERE);
+        reply.error(errno(&self.retry_unlocked(locked, Stage::SentFromGate)));
+    }
+
+    /// The ESTALE that makes the kernel drop its locks and walk the path again.
+    fn retry_unlocked(&self, locked: Locked, sent: Stage) -> Error {
+        self.locked.expect(locked, sent);
+        // The permission check of the walk then sends a GETATTR.
+        if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
+            self.cache.forget_attributes(dir);
+        }
+        Error::new(Kind::Stale, "the call waits without its directory's lock")
+    }
+
+    /// Runs a LOOKUP in `parent`, or a GETATTR. If it is the first request of a retry, it waits until the obstacle is gone.
+    pub(crate) fn wait_unlocked<Room: Scheduled>(
+        &self,
+        room: &Arc<Room>,
+        tid: u32,
+        parent: Option<INodeNo>,
+        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+    ) {
+        let sent = self
+            .locked
+            .with_retries(|retries| retries.get(&tid)?.stage.is_sent().then(|| retries.remove(&tid))?);
+        let Some(Retry { locked, stage, .. }) = sent else { return then(room) };
+        let walk_on = move |room: &Arc<Room>, stage| {
+            let scheduler = room.scheduler();
+            scheduler.locked.expect(locked, stage);
+            if let call @ Call::Open(_) = locked.call {
+                // The ticket tells an OPEN that the call has no retry left.
+                scheduler.tickets.request_retry(Caller { call, ..locked.who }, NOWHERE);
+            }
+            then(room);
+        };
+        let is_unlocked = parent.is_none_or(|dir| !locked.dirs.contains(&dir));
+        match stage {
+            Stage::Sent(obstacle) if is_unlocked => self.once_cleared(room, obstacle, walk_on),
+            Stage::SentFromGate if is_unlocked => {
+                let room = Arc::clone(room);
+                let opener = Caller { call: locked.call, ..locked.who };
+                self.gate.pass_retry(opener, move || walk_on(&room, Stage::Walking));
+            }
+            _ => walk_on(room, Stage::Walking),
+        }
+    }
+
+    /// Parks `then` until a fence opens or `--fence-wait` is over, or until a backlog is worked off. A hand-over waits for neither.
+    fn once_cleared<Room: Scheduled>(
+        &self,
+        room: &Arc<Room>,
+        mut obstacle: Obstacle,
+        then: impl FnOnce(&Arc<Room>, Stage) + Send + 'static,
+    ) {
+        let wait = if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { NEVER };
+        let room = Arc::clone(room);
+        let mut then = Some(then);
+        let attempt = move |is_last: bool| {
+            let scheduler = room.scheduler();
+            let is_cleared = match &mut obstacle {
+                Obstacle::Fence(dir) => {
+                    !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.store.is_fenced(dir))
+                }
+                // After an error the request itself meets it.
+                Obstacle::Backlog(backlog) => {
+                    scheduler.workers.fences().change();
+                    scheduler.store.work_off(backlog).unwrap_or(true)
+                }
+            };
+            let stage = if is_cleared { Stage::Walking } else { Stage::TimedOut };
+            then.take_if(|_| is_cleared || is_last).map(|then| then(&room, stage)).is_some()
+        };
+        let fences = self.workers.fences();
+        // An outdated count of changes has it tried at once.
+        fences.park(fences.changes().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
+    }
+
+    /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
+    /// on the pool then, since making or removing a tenant syncs.
+    pub(crate) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
+        let waits = dirs.iter().all(|dir| match self.inodes.inode(*dir) {
+            Inode::Node(id) => id != ROOT,
+            Inode::Virtual(v) => v.is_by_key(),
+        });
+        Plan { work: Work::Name, waits, ..Plan::change(!waits) }
+    }
+
+    /// The plan of a change of existing names. It follows the last closes at and below them.
+    pub(crate) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
+        let mut plan = self.plan_locked(locked);
+        for RequestName { parent, name } in names {
+            let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };
+            // The rename of a directory counts what is in it.
+            let is_slow = |id| {
+                self.store.is_large(id)
+                    || self.store.is_cold(id)
+                    || names.len() > 1 && self.store.is_directory(id)
+            };
+            if plan.on != RunOn::Pool && self.store.child(dir, name).is_some_and(is_slow) {
+                plan.on = RunOn::Pool;
+            }
+            plan.after.extend(self.closing_below(dir, name));
+        }
+        plan
+    }
+}

@@ -1,0 +1,84 @@
+//! `RequestScheduler` decides when and on which thread the work of a higher room runs.
+//! It is the only room that changes `LockedDirs`.
+//! It may call the rooms `RetryTickets`, `ValuePublisher` and `NodeView`.
+
+mod locked;
+mod pending_close;
+pub(super) mod schedule;
+mod stale_retry;
+
+use std::sync::Arc;
+
+use crate::config::MountSettings;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::locked_dirs::LockedDirs;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::takeover::gate::Gate;
+use crate::fuse::tickets::RetryTickets;
+use crate::store::Store;
+use crate::workers::Workers;
+
+/// Runs a request after the closes, writes and fences that it must wait for.
+pub(super) struct RequestScheduler {
+    is_stand_in: bool,
+    tickets: Arc<RetryTickets>,
+    publisher: Arc<ValuePublisher>,
+    view: Arc<NodeView>,
+    locked: Arc<LockedDirs>,
+    retries: Arc<Retries>,
+    gate: Arc<Gate>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    store: Arc<Store>,
+}
+
+tables!(RequestScheduler {
+    locked
+} except {
+    tickets, publisher, view, retries, gate, writes, opens, workers, cache, inodes, settings, store
+});
+
+impl RequestScheduler {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        writes: &Arc<Writes>,
+        gate: &Arc<Gate>,
+        retries: &Arc<Retries>,
+        locked: &Arc<LockedDirs>,
+        view: &Arc<NodeView>,
+        publisher: &Arc<ValuePublisher>,
+        tickets: &Arc<RetryTickets>,
+    ) -> Arc<Self> {
+        Arc::new(RequestScheduler {
+            is_stand_in: store.is_stand_in(),
+            tickets: Arc::clone(tickets),
+            publisher: Arc::clone(publisher),
+            view: Arc::clone(view),
+            locked: Arc::clone(locked),
+            retries: Arc::clone(retries),
+            gate: Arc::clone(gate),
+            writes: Arc::clone(writes),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            store: Arc::clone(store),
+        })
+    }
+}

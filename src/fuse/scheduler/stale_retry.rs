@@ -1,0 +1,97 @@
+//! Requests that another program's replacement overtakes: the inode that they are about has lost its key.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use super::RequestScheduler;
+use super::schedule::{Finish, Plan, Run, Scheduled};
+use crate::error::{Error, Result};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::kernel_cache::Stale;
+use crate::store::NodeId;
+
+impl RequestScheduler {
+    /// Runs a request about an inode, which may lose its key to a close that the request waits for.
+    #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
+    pub(crate) fn schedule_on_node<Room: Scheduled, R: Send + 'static, T>(
+        &self,
+        room: &Arc<Room>,
+        who: Caller,
+        id: NodeId,
+        mut plan: Plan,
+        reply: R,
+        run: impl Run<Room, R, T>,
+        finish: impl Finish<Room, R, T>,
+    ) {
+        let is_kept = move |scheduler: &Self| {
+            scheduler.opens.node(id).is_some() || scheduler.retries.found(who, id).is_some()
+        };
+        // If it has just lost its key and is still open or held, the request applies to that file.
+        let run = move |room: &Arc<Room>, reply: &R| {
+            let scheduler = room.scheduler();
+            run(room, reply).or_else(|e| {
+                if scheduler.view.has_lost_key(id, &e) && is_kept(scheduler) {
+                    run(room, reply)
+                } else {
+                    Err(e)
+                }
+            })
+        };
+        plan.after.extend(self.closing_of(id));
+        self.schedule(room, plan, reply, run, move |room, reply, done| {
+            let scheduler = room.scheduler();
+            finish(room, reply, done.map_err(|e| scheduler.tickets.overtaken(who, id, e)));
+        });
+    }
+
+    /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock in the kernel. The
+    /// invalidation takes the directory's lock, which an unlink or a rename may hold while it waits for that inode.
+    pub(crate) fn after_forgetting_or(
+        &self,
+        wait: Duration,
+        stale: Stale,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        if stale.is_none() {
+            return then();
+        }
+        let (sender, forgotten) = mpsc::channel::<()>();
+        self.cache.after_forgetting(stale, move || drop(sender));
+        self.workers.run_waiting(move || {
+            if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
+                log::debug!("a directory is locked; its cached entry is invalidated after the reply");
+            }
+            then();
+        });
+    }
+}
+
+impl Fs {
+    /// Changes an attribute of a key through an inode that may have been overwritten: on ext4 it is the key's all the same.
+    pub(crate) fn change_key(
+        &self,
+        who: Caller,
+        id: NodeId,
+        change: impl Fn(NodeId) -> Result<()>,
+    ) -> Result<()> {
+        let at = self.view.key_of(who, id);
+        let done = change(at);
+        // An overwrite that has read the attributes before this change is linked by the time this returns.
+        self.store.wait_for_publication(at);
+        // What was changed may be the old value alone.
+        if self.view.key_of(who, id) != at
+            && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
+        {
+            return Err(Error::raced());
+        }
+        // Whoever has the old inode, or is still led to it by the kernel, sees the same there.
+        if at != id
+            && done.is_ok()
+            && let Err(e) = change(id)
+        {
+            log::debug!("cannot apply a key's change to its overwritten value: {e}");
+        }
+        done
+    }
+}
