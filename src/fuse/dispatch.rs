@@ -462,7 +462,7 @@ impl Filesystem for Dispatcher {
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 fs.workers.count_request();
-                fs.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
+                fs.io.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
@@ -499,7 +499,7 @@ impl Filesystem for Dispatcher {
                     Some(_) => (Source::Uncached, flags.0),
                     None => (Source::Cached, flags.0),
                 };
-                fs.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
+                fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
                 // A writer that skips the page cache sends no GETXATTR. Another event loop takes its next request.
                 if offset == 0 && !fs.opens.is_passthrough() {
                     fs.publisher.prepare_next_temporary();
@@ -541,7 +541,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsync, About::Inode(ino));
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.fsync(fh, datasync, |done| reply.answer(done)),
+            Inode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
             Inode::Virtual(_) => reply.ok(),
         }
     }
@@ -726,7 +726,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
-                fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.fallocate(fh, range))
+                fs.scheduler.on_pool(&fs.io, Work::Change, reply, move |io| io.fallocate(fh, range))
             }
             Inode::Virtual(_) => reply.error(Errno::EPERM),
         }
@@ -745,7 +745,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
-                fs.scheduler.once_written(&fs, fh, move |fs| reply.answer(fs.lseek(fh, offset, whence)))
+                fs.scheduler.once_written(&fs.io, fh, move |io| reply.answer(io.lseek(fh, offset, whence)))
             }
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
         }
@@ -770,7 +770,7 @@ impl Filesystem for Dispatcher {
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
         match (fs.inodes.inode(ino_in), fs.inodes.inode(ino_out)) {
             (Inode::Node(_), Inode::Node(_)) => {
-                fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.copy_range(from, to, len))
+                fs.scheduler.on_pool(&fs.io, Work::Change, reply, move |io| io.copy_range(from, to, len))
             }
             _ => reply.error(Errno::EXDEV),
         }

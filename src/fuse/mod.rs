@@ -8,6 +8,7 @@ mod at_rest;
 mod caller;
 mod dispatch;
 mod event_loops;
+mod file_io;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod identify;
@@ -44,6 +45,7 @@ use crate::control::removals::Removals;
 use crate::store::{NodeId, Store};
 use crate::workers::Workers;
 use access::AccessControl;
+use file_io::FileIo;
 use identify::Idmap;
 use inodes::Inodes;
 use inodes::virtual_ino::VirtualIno;
@@ -109,6 +111,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    io: Arc<FileIo>,
     scheduler: Arc<RequestScheduler>,
     tickets: Arc<RetryTickets>,
     publisher: Arc<ValuePublisher>,
@@ -133,7 +136,7 @@ tables!(Fs {
     added_loops, aliases, channels, streams, stand_in, backings, scheduler, tickets, publisher, held, gate,
     opens, workers, cache, inodes, store
 } except {
-    access, view, lookups, locked, retries, writes, settings, removals
+    io, access, view, lookups, locked, retries, writes, settings, removals
 });
 
 impl Scheduled for Fs {

@@ -10,6 +10,7 @@ use fuser::{Config, MountOption, Session, SessionACL};
 
 use super::access::AccessControl;
 use super::event_loops::{self, Loops};
+use super::file_io::FileIo;
 use super::identify::Idmap;
 use super::in_hand::Dispatcher;
 use super::inodes::Inodes;
@@ -211,6 +212,7 @@ impl Fs {
             &store, &settings, &inodes, &cache, &workers, &opens, &writes, &gate, &retries, &locked, &view,
             &publisher, &tickets,
         );
+        let io = FileIo::new(&store, &workers, &opens, &writes, &view, &publisher, &scheduler);
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
@@ -224,6 +226,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            io,
             scheduler,
             tickets,
             publisher,

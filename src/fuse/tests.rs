@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::Fs;
 use super::event_loops::Loops;
+use super::file_io::FileIo;
 use super::inodes::Inodes;
 use super::scheduler::schedule::Plan;
 use crate::at_once::may_wait;
@@ -35,14 +36,15 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     let (disk, read) = mpsc::channel::<()>();
     let read = Mutex::new(read);
     let (reply, answers) = mpsc::channel();
-    let tell = |_: &Arc<Fs>, reply: mpsc::Sender<&str>, done: Result<_>| reply.send(done.unwrap()).unwrap();
-    let cold = move |_: &Arc<Fs>, _: &_| {
+    let tell =
+        |_: &Arc<FileIo>, reply: mpsc::Sender<&str>, done: Result<_>| reply.send(done.unwrap()).unwrap();
+    let cold = move |_: &Arc<FileIo>, _: &_| {
         may_wait()?;
         assert!(read.lock().recv().is_err());
         Ok("cold")
     };
-    fs.scheduler.schedule(&fs, Plan::READ, reply.clone(), cold, tell);
-    fs.scheduler.schedule(&fs, Plan::READ, reply, |_, _| Ok("warm"), tell);
+    fs.scheduler.schedule(&fs.io, Plan::READ, reply.clone(), cold, tell);
+    fs.scheduler.schedule(&fs.io, Plan::READ, reply, |_, _| Ok("warm"), tell);
     assert_eq!(answers.try_recv().unwrap(), "warm", "it is answered before the other, and at once");
     drop(disk);
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");

@@ -1,7 +1,7 @@
 //! The files with O_DIRECT that a thread has opened and not read yet.
 //!
 //! A program that uses AIO or io_uring opens a batch of files, and submits their reads together. The kernel sends
-//! those reads one after another. So the first read makes the daemon read the batch's later files (`read_ahead.rs`).
+//! those reads one after another. So the first read makes the daemon read the batch's later files (`file_io/read_ahead.rs`).
 //! An open alone reads nothing.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// An open file's place in the batch of its thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Member {
+pub(crate) struct Member {
     pub(super) tenant: u32,
     pub(super) thread: u32,
     /// The handle's number, which rises with each open.

@@ -15,9 +15,9 @@ use crate::store::NodeId;
 use crate::workers::shares::may_take;
 
 /// The kernel's longest READ.
-pub(super) const PART_BYTES: u64 = 1 << 20;
+pub(crate) const PART_BYTES: u64 = 1 << 20;
 /// The parts of one reader.
-pub(super) const MOST_AHEAD: usize = 8;
+pub(crate) const MOST_AHEAD: usize = 8;
 /// What a tenant reads ahead while another one is active. More would delay that one at the processors and the drive.
 const BESIDE_NEIGHBOUR_BYTES: u64 = 8 * PART_BYTES;
 /// How long a part waits for a reader that has paused.
@@ -25,7 +25,7 @@ pub(super) const KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// Whose requests a part serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stream {
+pub(crate) enum Stream {
     /// Those of a handle with O_DIRECT.
     Direct(u64),
     /// Those that fill an inode's cache, which can come through any of its handles.
@@ -34,7 +34,7 @@ pub(super) enum Stream {
 
 /// A stream, and the state of its value. Parts of an earlier state match no request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Reader {
+pub(crate) struct Reader {
     pub(crate) stream: Stream,
     pub(crate) tenant: u32,
     pub(crate) size_bytes: u64,
@@ -45,13 +45,13 @@ pub(super) struct Reader {
 
 /// How much a tenant may have in parts.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Allowance {
+pub(crate) struct Allowance {
     /// The tenant gets its share of this many parts.
     pub(crate) depth: usize,
     pub(crate) has_neighbour: bool,
 }
 
-pub(super) struct Part {
+pub(crate) struct Part {
     /// Where the part is in its value.
     pub(crate) range: Range<u64>,
     /// Holds `None` if the read has failed.
@@ -86,7 +86,7 @@ struct Table(Vec<Entry>);
 tables!(Table { 0 });
 
 /// The bytes that two ranges have in common.
-pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
+pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
     let start = a.start.max(b.start);
     start..a.end.min(b.end).max(start)
 }

@@ -15,7 +15,7 @@ const HEADER_BYTES: u64 = 256 << 10;
 const SHORT_READ_BYTES: u64 = PART_BYTES / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pattern {
+pub(crate) enum Pattern {
     /// The request does not continue a read from the value's start.
     Random,
     /// It does, but the reader has asked for too little, or too slowly, to be worth reading ahead for.
@@ -25,7 +25,7 @@ pub(super) enum Pattern {
 
 /// Where a reader's requests come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(crate) enum Origin {
     Direct,
     Cache,
     /// A page cache that reads a whole part for one fault in a map.
@@ -34,7 +34,7 @@ pub(super) enum Origin {
 
 /// Follows the requests of one descriptor with O_DIRECT, or those that fill one inode's cache.
 #[derive(Default)]
-pub(super) struct Progress(Mutex<Run>);
+pub(crate) struct Progress(Mutex<Run>);
 
 #[derive(Default)]
 struct Run {

@@ -1,4 +1,4 @@
-//! The file of a value. It is given out only after the answered write that its user could notice (`write_behind.rs`).
+//! The file of a value. It is given out only after the answered write that its user could notice (`file_io/write_behind.rs`).
 
 use std::fs::File;
 use std::ops::Range;
@@ -30,7 +30,7 @@ struct Behind {
 type Change = Range<u64>;
 
 /// A write that is answered already. It ends when this is dropped.
-pub(super) struct AnsweredWrite<'a>(&'a Behind);
+pub(crate) struct AnsweredWrite<'a>(&'a Behind);
 
 impl Drop for AnsweredWrite<'_> {
     fn drop(&mut self) {

@@ -34,13 +34,13 @@ use std::time::Instant;
 
 use fuser::FileHandle;
 
-use super::pending_write::PendingWrite;
-use super::request::{Position, WriteRequest};
-use super::table::Handle;
+use super::FileIo;
 use crate::at_once::may_wait;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
-use crate::fuse::Fs;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::table::Handle;
 use crate::fuse::writes::state::Event;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self};
@@ -64,9 +64,9 @@ impl Content {
     }
 }
 
-impl Fs {
+impl FileIo {
     /// The content of a handle, for a use of `range`.
-    pub(crate) fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
+    fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
         let own = handle.file.to_read(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
         let moved = if span.is_some() { self.view.moved(&handle.open)? } else { None };
@@ -75,7 +75,7 @@ impl Fs {
     }
 
     /// READ through the page cache of the store's filesystem.
-    pub(crate) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
         let pages = &handle.open.uses.cached_pages;
         let tracked =
             fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
@@ -120,7 +120,7 @@ impl Fs {
 
     /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
     /// because the reply to another process's create resets the length. If this calls `answer_early`, an error only fails the value.
-    pub(crate) fn write(
+    pub(super) fn write(
         &self,
         request: WriteRequest,
         data: &[u8],
@@ -202,7 +202,7 @@ impl Fs {
     }
 
     /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
-    pub(in crate::fuse) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
+    pub(crate) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
         let handle = self.kept_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
@@ -217,7 +217,7 @@ impl Fs {
     }
 
     /// LSEEK for holes and data.
-    pub(in crate::fuse) fn lseek(&self, fh: FileHandle, offset: i64, whence: i32) -> Result<u64> {
+    pub(crate) fn lseek(&self, fh: FileHandle, offset: i64, whence: i32) -> Result<u64> {
         let outside = || Error::new(Kind::Io(libc::ENXIO), "past the end of the value");
         let what = match whence {
             libc::SEEK_HOLE => os::Hole::Hole,
@@ -235,7 +235,7 @@ impl Fs {
     }
 
     /// COPY_FILE_RANGE between two open files of the mount.
-    pub(in crate::fuse) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
+    pub(crate) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
         let (source, target) = (self.opens.require_handle(from.fh)?, self.opens.require_handle(to.fh)?);
         let file = target.file_to_change()?;
         target.admitted()?;

@@ -1,6 +1,6 @@
 //! Answers a long O_DIRECT write of a new value before the disk has it, so that the kernel copies the next meanwhile.
 //!
-//! A value has at most one such write. Whatever could notice it waits for it (`value_file.rs`).
+//! A value has at most one such write. Whatever could notice it waits for it (`open_files/value_file.rs`).
 //!
 //! # Long direct writes (docs/reference/files.md)
 //!
@@ -10,13 +10,14 @@
 
 use std::ops::Range;
 
-use super::request::WriteRequest;
-use super::table::Handle;
-use super::value_file::AnsweredWrite;
+use super::FileIo;
+use crate::fuse::MAX_WRITE_BYTES;
+use crate::fuse::open_files::request::WriteRequest;
+use crate::fuse::open_files::table::Handle;
+use crate::fuse::open_files::value_file::AnsweredWrite;
 use crate::fuse::writes::state::Write;
-use crate::fuse::{Fs, MAX_WRITE_BYTES};
 
-impl Fs {
+impl FileIo {
     /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
     pub(super) fn begin_write_behind<'a>(
         &self,

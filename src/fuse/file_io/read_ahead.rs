@@ -1,9 +1,9 @@
 //! Reads a value ahead of a program that loads it from its start, where the daemon copies the data.
 //!
 //! The kernel sends a large O_DIRECT read as requests of 1 MiB, one after another, and fills its page cache with
-//! few at a time. So at the first long request, the daemon reads the next [parts](super::parts) together.
+//! few at a time. So at the first long request, the daemon reads the next [parts](crate::fuse::open_files::parts) together.
 //! It reads them with O_DIRECT, since a buffered reader's pages are cached in the mount anyway.
-//! The first read of a [batch](super::batch) of files begins the parts of the later ones.
+//! The first read of a [batch](crate::fuse::open_files::batch) of files begins the parts of the later ones.
 //!
 //! No reader gets old bytes. Parts are begun and used only while nobody is writing the value, and only while its
 //! size and times are what they were before the part was read.
@@ -22,13 +22,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::batch::Member;
-use super::parts::{Allowance, MOST_AHEAD, PART_BYTES, Part, Reader, Stream, overlap};
-use super::table::{Handle, OpenInode};
+use super::FileIo;
 use crate::at_once::at_once;
 use crate::error::Result;
 use crate::format::legacy::Span;
-use crate::fuse::{CLOCK_TICK, Fs};
+use crate::fuse::CLOCK_TICK;
+use crate::fuse::open_files::batch::Member;
+use crate::fuse::open_files::parts::{Allowance, MOST_AHEAD, PART_BYTES, Part, Reader, Stream, overlap};
+use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::os::{self, Attr, Timespec, direct};
 use crate::workers::pool::Work;
 
@@ -60,7 +61,7 @@ fn is_cold(open: &OpenInode) -> bool {
     open.span.or_else(whole).is_some_and(|span| !direct::is_cached(file, span.offset + span.bytes / 3))
 }
 
-impl Fs {
+impl FileIo {
     /// Whether nobody is writing the value of a handle, through any inode. NIXL loads through handles that could write.
     fn is_at_rest(&self, handle: &Handle) -> bool {
         let open = &handle.open;
@@ -143,13 +144,13 @@ impl Fs {
         if !is_load && !reads_all() {
             return;
         }
-        let fs = Arc::clone(self);
+        let io = Arc::clone(self);
         // The loop must not wait while the pool starts a thread for each part.
         self.workers.run_as(Work::Lookup, move || {
-            while let Some(next) = fs.opens.unread.next_after(member)
-                && fs.read_member_ahead(next)
+            while let Some(next) = io.opens.unread.next_after(member)
+                && io.read_member_ahead(next)
             {
-                fs.opens.unread.remove(next);
+                io.opens.unread.remove(next);
             }
         });
     }
@@ -171,12 +172,12 @@ impl Fs {
     }
 
     fn read_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<Part>) {
-        let fs = Arc::clone(self);
+        let io = Arc::clone(self);
         let handle = Arc::downgrade(handle);
         let part = Arc::downgrade(part);
         self.workers.run_as(Work::Load, move || {
             if let Some((handle, part)) = handle.upgrade().zip(part.upgrade()) {
-                fs.data_of(&handle, &part);
+                io.data_of(&handle, &part);
             }
         });
     }

@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
-use super::parts::Stream;
-use super::pending_write::PendingWrite;
-use super::progress::{Origin, Pattern};
-use super::request::{Position, WriteRequest};
-use super::table::Handle;
+use super::FileIo;
 use crate::at_once::at_once;
 use crate::error::{Error, Kind};
-use crate::fuse::Fs;
+use crate::fuse::open_files::parts::Stream;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::progress::{Origin, Pattern};
+use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::table::Handle;
 use crate::fuse::reply::{Answer, errno};
 use crate::os::direct::WriteBuffer;
 use crate::workers::pool::Work;
@@ -37,9 +37,9 @@ const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
 /// A write that may evict must not run there, so it gets a buffer beyond the budget.
 const BUDGET_WAIT: Duration = Duration::from_secs(1);
 
-impl Fs {
+impl FileIo {
     /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
-    pub(in crate::fuse) fn serve_read(
+    pub(crate) fn serve_read(
         self: &Arc<Self>,
         from: Position,
         size: u32,
@@ -73,12 +73,12 @@ impl Fs {
             self.read_batch_ahead(&handle, from.fh.0, size.into(), pattern == Pattern::Load);
         }
         let Some(parts) = parts else {
-            return self.read_on_pool(handle, Work::Load, move |fs, handle| {
-                reply.answer(fs.read_from_disk(handle, &range).and_then(|data| fs.deliver(handle, data)));
+            return self.read_on_pool(handle, Work::Load, move |io, handle| {
+                reply.answer(io.read_from_disk(handle, &range).and_then(|data| io.deliver(handle, data)));
             });
         };
         let is_ready = parts.is_ready() && size <= INLINE_PART_BYTES;
-        let answer = move |fs: &Fs, handle: &Handle| reply.answer(fs.read_parts(handle, &parts));
+        let answer = move |io: &Self, handle: &Handle| reply.answer(io.read_parts(handle, &parts));
         if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, Work::Load, answer) }
     }
 
@@ -90,11 +90,11 @@ impl Fs {
         fills_cache: bool,
         reply: ReplyData,
     ) {
-        let read = move |fs: &Fs, handle: &Handle| fs.read(handle, offset, size, fills_cache);
+        let read = move |io: &Self, handle: &Handle| io.read(handle, offset, size, fills_cache);
         let work = if size > INLINE_READ_BYTES { Work::Load } else { Work::Lookup };
         match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
             Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
-            _ => self.read_on_pool(handle, work, move |fs, handle| reply.answer(read(fs, handle))),
+            _ => self.read_on_pool(handle, work, move |io, handle| reply.answer(read(io, handle))),
         }
     }
 
@@ -102,19 +102,14 @@ impl Fs {
         self: &Arc<Self>,
         handle: Arc<Handle>,
         work: Work,
-        read: impl FnOnce(&Fs, &Handle) + Send + 'static,
+        read: impl FnOnce(&Self, &Handle) + Send + 'static,
     ) {
-        let fs = Arc::clone(self);
-        self.workers.run_as(work, move || read(&fs, &handle));
+        let io = Arc::clone(self);
+        self.workers.run_as(work, move || read(&io, &handle));
     }
 
     /// WRITE.
-    pub(in crate::fuse) fn serve_write(
-        self: &Arc<Self>,
-        request: WriteRequest,
-        data: &[u8],
-        reply: ReplyWrite,
-    ) {
+    pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
         let needs_grant = || {
             self.opens
@@ -139,14 +134,14 @@ impl Fs {
         if charge.is_none() && !may_evict() {
             return self.write_and_answer(request, data, false, reply);
         }
-        let fs = Arc::clone(self);
+        let io = Arc::clone(self);
         match WriteBuffer::copy_of(data, request.offset) {
             Ok(data) => self.workers.run(move || {
-                fs.write_and_answer(request, &data, true, reply);
+                io.write_and_answer(request, &data, true, reply);
                 drop(data);
                 drop(charge);
             }),
-            Err(e) => reply.answer(Err(fs.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
+            Err(e) => reply.answer(Err(io.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
         }
     }
 

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use fuser::FileHandle;
 
-use super::table::Handle;
+use super::FileIo;
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::state::{Event, Write};
 
 /// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
 const FORGET_WAIT: Duration = Duration::from_millis(50);
 
-impl Fs {
+impl FileIo {
     /// Syncs an open file beside the event loop, and tells `reply` how that went.
-    pub(in crate::fuse) fn fsync<Reply>(self: &Arc<Self>, fh: FileHandle, data_only: bool, reply: Reply)
+    pub(crate) fn fsync<Reply>(self: &Arc<Self>, fh: FileHandle, data_only: bool, reply: Reply)
     where
         Reply: FnOnce(Result<()>) + Send + 'static,
     {
@@ -25,9 +25,9 @@ impl Fs {
             Ok(handle) => handle,
             Err(e) => return reply(Err(e)),
         };
-        let run = move |fs: &Arc<Fs>, _: &Reply| fs.sync_handle(&handle, data_only);
-        let answer = |fs: &Arc<Fs>, reply: Reply, done: Result<Stale>| match done {
-            Ok(stale) => fs.scheduler.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
+        let run = move |io: &Arc<Self>, _: &Reply| io.sync_handle(&handle, data_only);
+        let answer = |io: &Arc<Self>, reply: Reply, done: Result<Stale>| match done {
+            Ok(stale) => io.scheduler.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
             Err(e) => reply(Err(e)),
         };
         self.scheduler.schedule(self, Plan::change(true), reply, run, answer);
