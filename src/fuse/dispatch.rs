@@ -514,7 +514,9 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
         let who = fs.caller(req);
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.scheduler.once_written(&fs, fh, move |fs| fs.flush(who, fh, reply)),
+            Inode::Node(_) => {
+                fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.flush(who, fh, reply))
+            }
             Inode::Virtual(v) => fs.flush_virtual(who, v, fh, reply),
         }
     }
@@ -532,7 +534,9 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Release, ino);
         screen!(fs, req, reply, Asked::Release, About::Inode(ino));
         match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.scheduler.once_written(&fs, fh, move |fs| fs.release_file(fh, reply)),
+            Inode::Node(_) => {
+                fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.release_file(fh, reply))
+            }
             Inode::Virtual(v) => fs.release_virtual(v, fh, reply),
         }
     }

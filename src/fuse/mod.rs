@@ -6,6 +6,7 @@ mod access;
 #[cfg(feature = "failpoints")]
 mod at_rest;
 mod caller;
+mod closer;
 mod dispatch;
 mod event_loops;
 mod file_io;
@@ -45,6 +46,7 @@ use crate::control::removals::Removals;
 use crate::store::{NodeId, Store};
 use crate::workers::Workers;
 use access::AccessControl;
+use closer::FileCloser;
 use file_io::FileIo;
 use identify::Idmap;
 use inodes::Inodes;
@@ -111,6 +113,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    closer: Arc<FileCloser>,
     io: Arc<FileIo>,
     scheduler: Arc<RequestScheduler>,
     tickets: Arc<RetryTickets>,
@@ -136,7 +139,7 @@ tables!(Fs {
     added_loops, aliases, channels, streams, stand_in, backings, scheduler, tickets, publisher, held, gate,
     opens, workers, cache, inodes, store
 } except {
-    io, access, view, lookups, locked, retries, writes, settings, removals
+    closer, io, access, view, lookups, locked, retries, writes, settings, removals
 });
 
 impl Scheduled for Fs {

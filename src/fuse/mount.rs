@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use fuser::{Config, MountOption, Session, SessionACL};
 
 use super::access::AccessControl;
+use super::closer::FileCloser;
 use super::event_loops::{self, Loops};
 use super::file_io::FileIo;
 use super::identify::Idmap;
@@ -213,6 +214,7 @@ impl Fs {
             &publisher, &tickets,
         );
         let io = FileIo::new(&store, &workers, &opens, &writes, &view, &publisher, &scheduler);
+        let closer = FileCloser::new(&store, &cache, &workers, &opens, &publisher, &scheduler);
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
@@ -226,6 +228,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            closer,
             io,
             scheduler,
             tickets,

@@ -2,7 +2,6 @@
 
 mod activity;
 pub(super) mod batch;
-mod close;
 mod create;
 pub(super) mod cut_off;
 mod handles;

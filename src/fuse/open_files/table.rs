@@ -241,7 +241,7 @@ struct Tables {
 tables!(Tables { nodes, handles, clients });
 
 /// Set in the number of a handle that was opened with FOPEN_NOFLUSH, which kernels before Linux 5.16 ignore. A later daemon sees it too.
-pub(super) const NO_FLUSH_BIT: u64 = 1 << 55;
+pub(crate) const NO_FLUSH_BIT: u64 = 1 << 55;
 
 /// The tables of everything open.
 #[derive(Default)]

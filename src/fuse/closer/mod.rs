@@ -1,26 +1,67 @@
-//! FLUSH and RELEASE: the closes of a descriptor.
+//! `FileCloser` decides what a close does with a written file.
+//! It owns no state.
+//! It may call the rooms `RequestScheduler` and `ValuePublisher`.
+//!
+//! The kernel sends FLUSH for each close(2), and RELEASE after the last one.
 
 use std::sync::Arc;
 
 use fuser::{FileHandle, ReplyEmpty};
 
-use super::pending_write::PendingWrite;
-use super::table::{Handle, NO_FLUSH_BIT};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::unfinished::Put;
-use crate::fuse::kernel_cache::Stale;
+use crate::fuse::kernel_cache::{KernelCache, Stale};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::{Handle, NO_FLUSH_BIT, OpenFileTable};
+use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::scheduler::schedule::Plan;
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::scheduler::schedule::{Plan, Scheduled};
 use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
 use crate::os::{self, Attr};
+use crate::store::Store;
+use crate::workers::Workers;
 use crate::workers::pool::Work;
 
-impl Fs {
+/// Serves the closes of the values' descriptors.
+pub(super) struct FileCloser {
+    scheduler: Arc<RequestScheduler>,
+    publisher: Arc<ValuePublisher>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    store: Arc<Store>,
+}
+
+impl Scheduled for FileCloser {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}
+
+impl FileCloser {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        publisher: &Arc<ValuePublisher>,
+        scheduler: &Arc<RequestScheduler>,
+    ) -> Arc<Self> {
+        Arc::new(FileCloser {
+            scheduler: Arc::clone(scheduler),
+            publisher: Arc::clone(publisher),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            store: Arc::clone(store),
+        })
+    }
+
     /// FLUSH: one close(2) of a descriptor.
-    pub(crate) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
+    pub(super) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
         if fh.0 & NO_FLUSH_BIT != 0 {
             return reply.ok();
         }
@@ -31,9 +72,9 @@ impl Fs {
         };
         if let Err(e) = handle.admitted() {
             // Its lock may be held through a publication that is about to fail as well.
-            let fs = Arc::clone(self);
+            let closer = Arc::clone(self);
             return self.workers.run_as(Work::Free, move || {
-                handle.writing.iter().for_each(|writing| fs.publisher.discard(writing));
+                handle.writing.iter().for_each(|writing| closer.publisher.discard(writing));
                 reply.error(errno(&e));
             });
         }
@@ -56,30 +97,31 @@ impl Fs {
             (Arc::clone(&writing), writing.attr(), self.scheduler.closing_beside(&writing));
         let frees_room = writing.integrity.is_doomed() && !self.store.has_ample_room();
         let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
-        let run = move |fs: &Arc<Fs>, _: &_| {
-            let refusal = fs.refusal_for_heir(who, &writing, &attr);
-            let flushed = fs.flush_write(who, handle.opened_by, &writing, &attr);
+        let run = move |closer: &Arc<Self>, _: &_| {
+            let refusal = closer.refusal_for_heir(who, &writing, &attr);
+            let flushed = closer.flush_write(who, handle.opened_by, &writing, &attr);
             if frees_room {
                 writing.staged.lock().free_lost_room();
             }
             Ok((flushed?, refusal))
         };
-        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
-            Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
-            Ok((stale, _)) => {
-                fs.publisher.note_put_closed(&value, attr.size_bytes);
-                let later = Arc::clone(fs);
-                let answer = move || {
-                    later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
-                };
-                fs.cache.after_forgetting(stale, answer);
-            }
-            Err(e) => {
-                log::info!("a value was not published: {e}");
-                fs.publisher.fail(&value, &e);
-                reply.error(errno(&e));
-            }
-        };
+        let answer =
+            move |closer: &Arc<Self>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
+                Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
+                Ok((stale, _)) => {
+                    closer.publisher.note_put_closed(&value, attr.size_bytes);
+                    let later = Arc::clone(closer);
+                    let answer = move || {
+                        later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
+                    };
+                    closer.cache.after_forgetting(stale, answer);
+                }
+                Err(e) => {
+                    log::info!("a value was not published: {e}");
+                    closer.publisher.fail(&value, &e);
+                    reply.error(errno(&e));
+                }
+            };
         let work = if frees_room { Work::Free } else { Work::Change };
         self.scheduler.schedule(self, Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
     }
@@ -160,10 +202,10 @@ impl Fs {
     }
 
     /// RELEASE: the last close of an open file.
-    pub(crate) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
+    pub(super) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
         stall!("close.last");
-        let fs = Arc::clone(self);
-        self.release_handle(fh.0, move |stale| fs.cache.after_forgetting(stale, move || reply.ok()));
+        let closer = Arc::clone(self);
+        self.release_handle(fh.0, move |stale| closer.cache.after_forgetting(stale, move || reply.ok()));
     }
 
     /// Ends a handle, and then tells `done` which entry the kernel must forget.
@@ -190,17 +232,17 @@ impl Fs {
             handle.writing.clone().filter(|_| action == Action::Publish && !handle.replaces())
         {
             let value = Arc::clone(&writing);
-            let run = move |fs: &Arc<Fs>, _: &_| fs.publisher.publish(&value, false);
+            let run = move |closer: &Arc<Self>, _: &_| closer.publisher.publish(&value, false);
             let plan = Plan { waits: false, ..Plan::change(is_slow) };
-            return self.scheduler.schedule(self, plan, handle, run, move |fs, handle, published| {
-                done(fs.publisher.end_write(&writing, Some(&handle.open), published))
+            return self.scheduler.schedule(self, plan, handle, run, move |closer, handle, published| {
+                done(closer.publisher.end_write(&writing, Some(&handle.open), published))
             });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
         let is_slow = is_slow || action == Action::Publish || !self.store.has_ample_room();
         let work = if action == Action::Publish { Work::Change } else { Work::Free };
-        let fs = Arc::clone(self);
-        let finish = move || fs.workers.pace().of(|| done(fs.publisher.finish(&handle, action)));
+        let closer = Arc::clone(self);
+        let finish = move || closer.workers.pace().of(|| done(closer.publisher.finish(&handle, action)));
         if is_slow || !self.workers.is_quick() { self.workers.run_as(work, finish) } else { finish() }
     }
 }
