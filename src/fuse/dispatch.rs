@@ -466,7 +466,7 @@ impl Filesystem for Dispatcher {
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
-            Inode::Virtual(v) => fs.read_virtual(fs.caller(req), v, from, size, flags.0, reply),
+            Inode::Virtual(v) => fs.virtual_files.read_virtual(fs.caller(req), v, from, size, flags.0, reply),
         }
     }
 
@@ -505,7 +505,7 @@ impl Filesystem for Dispatcher {
                     fs.publisher.prepare_next_temporary();
                 }
             }
-            Inode::Virtual(v) => fs.write_virtual(fs.caller(req), v, fh, data, reply),
+            Inode::Virtual(v) => fs.virtual_files.write_virtual(fs.caller(req), v, fh, data, reply),
         }
     }
 
@@ -517,7 +517,7 @@ impl Filesystem for Dispatcher {
             Inode::Node(_) => {
                 fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.flush(who, fh, reply))
             }
-            Inode::Virtual(v) => fs.flush_virtual(who, v, fh, reply),
+            Inode::Virtual(v) => fs.virtual_files.flush_virtual(who, v, fh, reply),
         }
     }
 
@@ -537,7 +537,7 @@ impl Filesystem for Dispatcher {
             Inode::Node(_) => {
                 fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.release_file(fh, reply))
             }
-            Inode::Virtual(v) => fs.release_virtual(v, fh, reply),
+            Inode::Virtual(v) => fs.virtual_files.release_virtual(v, fh, reply),
         }
     }
 
@@ -664,8 +664,9 @@ impl Filesystem for Dispatcher {
         match fs.inodes.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.scheduler
-                    .on_pool(&fs, Work::Change, reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
+                fs.scheduler.on_pool(&fs.virtual_files, Work::Change, reply, move |files| {
+                    files.control_ioctl(who, v, cmd, &argument)
+                });
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
@@ -711,7 +712,7 @@ impl Filesystem for Dispatcher {
             Inode::Node(_) => reply.poll(events),
             Inode::Virtual(v) => {
                 let wanted = flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY).then_some(notifier);
-                fs.poll_virtual(fs.caller(req), v, fh, events, wanted, reply);
+                fs.virtual_files.poll_virtual(fs.caller(req), v, fh, events, wanted, reply);
             }
         }
     }

@@ -67,7 +67,7 @@ use takeover::backings::Backings;
 use takeover::gate::Gate;
 use takeover::held::HeldRequests;
 use tickets::RetryTickets;
-use virtual_files::streams::Streams;
+use virtual_files::VirtualFiles;
 
 pub use crate::channels::threads::HELD_THREADS;
 pub use crate::os::{fusermount, mounts::detach};
@@ -99,7 +99,6 @@ struct Fs {
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
     aliases: Aliases,
     channels: Channels,
-    streams: Streams,
     /// Set in a stand-in.
     stand_in: Option<stand_in::StandIn>,
     /// Set if another daemon may take the connection over.
@@ -113,6 +112,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    virtual_files: Arc<VirtualFiles>,
     closer: Arc<FileCloser>,
     io: Arc<FileIo>,
     scheduler: Arc<RequestScheduler>,
@@ -136,8 +136,8 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, aliases, channels, streams, stand_in, backings, scheduler, tickets, publisher, held, gate,
-    opens, workers, cache, inodes, store
+    added_loops, aliases, channels, stand_in, backings, virtual_files, scheduler, tickets, publisher, held,
+    gate, opens, workers, cache, inodes, store
 } except {
     closer, io, access, view, lookups, locked, retries, writes, settings, removals
 });

@@ -34,7 +34,7 @@ use super::takeover::held::HeldRequests;
 use super::takeover::release::ReleasePlan;
 use super::takeover::take::Takeover;
 use super::tickets::RetryTickets;
-use super::virtual_files::streams::{self, Streams};
+use super::virtual_files::{VirtualFiles, streams};
 use super::{Fs, passthrough, read_window};
 use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::{Removals, Serving};
@@ -215,12 +215,14 @@ impl Fs {
         );
         let io = FileIo::new(&store, &workers, &opens, &writes, &view, &publisher, &scheduler);
         let closer = FileCloser::new(&store, &cache, &workers, &opens, &publisher, &scheduler);
+        let virtual_files = VirtualFiles::new(
+            &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
             aliases: Default::default(),
             channels: Default::default(),
-            streams: Streams::new(inodes.incarnation(), workers.timer()),
             stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
             backings: Default::default(),
             has_native_direct_io: AtomicBool::new(false),
@@ -228,6 +230,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            virtual_files,
             closer,
             io,
             scheduler,
@@ -283,8 +286,8 @@ impl Mount {
 
     /// Tells what the mount alone knows of itself, whenever it is called.
     pub fn facts(&self) -> impl Fn() -> MountFacts + Send + Sync + 'static {
-        let fs = Arc::clone(&self.fs);
-        move || fs.facts(None)
+        let files = Arc::clone(&self.fs.virtual_files);
+        move || files.facts(None)
     }
 
     /// Mounts a store at `mountpoint`, instead of the dead mount of the connection `replaced` if there is one, or serves the
@@ -392,7 +395,7 @@ impl Mount {
         store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
         cut_off::start(&mount.fs, mountpoint, &device, identity);
         event_loops::start(&mount.fs, device, acl);
-        streams::report_outcomes(&mount.fs);
+        streams::report_outcomes(&mount.fs.virtual_files);
         boundary::start(&mount.fs.cache);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;
         Ok(mount)
@@ -498,7 +501,7 @@ impl Mount {
         fs.cache.disconnect();
         fs.publisher.publish_all_deferred();
         fs.workers.fences().end();
-        fs.streams.end();
+        fs.virtual_files.end();
         fs.store.survivors().note_mount_ended();
         fs.opens.discard_all();
         end.over.lock().take().unwrap_or(Ok(()))

@@ -245,6 +245,6 @@ impl Fs {
             (Stage::Bound | Stage::Listening, false) => {}
             _ => return None,
         }
-        Some(self.virtual_attr(VirtualIno::socket(number as u32)))
+        Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
     }
 }

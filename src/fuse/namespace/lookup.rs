@@ -29,7 +29,7 @@ impl Fs {
         let RequestName { parent, name } = request;
         match self.inodes.inode(parent) {
             Inode::Node(dir) if self.inodes.reserves(dir, &name) => {
-                let attr = self.virtual_attr(VirtualIno::directory(self.inodes.scope_of(dir)));
+                let attr = self.virtual_files.virtual_attr(VirtualIno::directory(self.inodes.scope_of(dir)));
                 reply.answer(Ok(TimedAttr::uncached(attr)));
             }
             Inode::Node(dir) => self.lookup_in(who, EntryName { dir, name }, CACHE_TTL, reply),
@@ -47,7 +47,8 @@ impl Fs {
                 match self.lookup_alias(&name) {
                     Some(Ok((attr, generation))) => reply.entry(&NO_CACHE, &attr, generation),
                     Some(Err(e)) => reply.answer(Err(e)),
-                    None => reply.answer(self.lookup_virtual(who, v, &name).map(TimedAttr::uncached)),
+                    None => reply
+                        .answer(self.virtual_files.lookup_virtual(who, v, &name).map(TimedAttr::uncached)),
                 }
             }
         }
@@ -191,7 +192,7 @@ impl Fs {
     ) {
         let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
-            Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_attr(v)),
+            Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v)),
         };
         let run = move |fs: &Arc<Fs>, _: &_| {
             // lseek and read name their descriptor, which tells the new value from the old one on a shared inode. They

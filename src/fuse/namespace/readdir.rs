@@ -142,8 +142,10 @@ impl Fs {
                 (keys, self.inodes.virtual_ino(v.above()), Vec::new())
             }
             Inode::Virtual(v) => {
-                let mut rows = self.rows(v).into_iter().zip(1..).skip(offset as usize);
-                _ = rows.any(|((name, v), cookie)| reply.add(cookie, name, &self.virtual_attr(v), NO_CACHE));
+                let mut rows = self.virtual_files.rows(v).into_iter().zip(1..).skip(offset as usize);
+                _ = rows.any(|((name, v), cookie)| {
+                    reply.add(cookie, name, &self.virtual_files.virtual_attr(v), NO_CACHE)
+                });
                 return Ok(());
             }
         };

@@ -65,7 +65,7 @@ impl Fs {
             Inode::Node(id) => id,
             // `> control` truncates first; that means nothing to a stream.
             Inode::Virtual(v) if size.is_some() && v.is_control() => {
-                return reply.attr(&NO_CACHE, &self.virtual_attr(v));
+                return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v));
             }
             Inode::Virtual(_) => return reply.error(Errno::EPERM),
         };

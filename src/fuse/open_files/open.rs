@@ -61,7 +61,7 @@ impl Fs {
     pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
         let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
-            Inode::Virtual(v) => return self.open_virtual(who, v, flags.writes(), reply),
+            Inode::Virtual(v) => return self.virtual_files.open_virtual(who, v, flags.writes(), reply),
         };
         let changes = flags.writes() || flags.truncates();
         if let Some(overwrites) = (!changes).then(|| self.overwrites_to_await(who, id)).flatten() {

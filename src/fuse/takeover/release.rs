@@ -267,7 +267,7 @@ impl Fs {
     fn awaited_files(&self, drain: &mut Drain) -> OpenFiles {
         let mut open = OpenFiles::new();
         open.extend(self.opens.served_by_daemon().into_iter().map(|(fh, tid)| (OpenId::Value(fh), tid)));
-        open.extend(self.streams.openers().into_iter().map(|(fh, tid)| (OpenId::Virtual(fh), tid)));
+        open.extend(self.virtual_files.openers().into_iter().map(|(fh, tid)| (OpenId::Virtual(fh), tid)));
         open.extend(self.channels.is_binding().then_some((OpenId::Channels, 0)));
         drain.awaited(open, Instant::now())
     }
@@ -310,7 +310,7 @@ impl Fs {
     /// Leaves the requests that wait for something, and have done nothing yet, to the next daemon.
     fn pass_requests_on(&self) {
         self.workers.fences().abandon(SETTLE_WAIT);
-        self.streams.abandon(SETTLE_WAIT);
+        self.virtual_files.abandon(SETTLE_WAIT);
         self.workers.settle(SETTLE_WAIT);
         self.held.pass_on();
         for (tid, flags) in self.retries.walking_opens() {

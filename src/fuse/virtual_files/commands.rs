@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 
 use fuser::FileHandle;
 
+use super::VirtualFiles;
 use super::streams::{Asker, Written};
 use crate::control::batch::Batch;
 use crate::control::permission::{Requester, Restrictions};
 use crate::control::wait::RemovalWait;
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::os::calling_thread;
@@ -33,7 +33,7 @@ use crate::os::calling_thread;
 /// The longest pause between two checks of a waiting write. A hand-over keeps its gate closed for longer.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
-type Finish = Box<dyn FnOnce(&Arc<Fs>, Result<()>) + Send>;
+type Finish = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
 
 /// Lines that are being run, and who gets their replies.
 struct Running {
@@ -44,14 +44,14 @@ struct Running {
     finish: Finish,
 }
 
-impl Fs {
+impl VirtualFiles {
     /// Carries lines out, adds their replies to the open file, and calls `finish`. Not for the event loop.
     pub(super) fn run_lines(
         self: &Arc<Self>,
         file: VirtualIno,
         fh: FileHandle,
         lines: Written,
-        finish: impl FnOnce(&Arc<Fs>, Result<()>) + Send + 'static,
+        finish: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
         let lines_before = self.streams.count_lines(fh.0, &lines.text);
         // The kernel has let these lines be written.
@@ -81,10 +81,10 @@ impl Fs {
     /// Ends a wait, or parks it until the next check.
     fn check_wait(self: &Arc<Self>, mut running: Running, wait: Arc<RemovalWait>) {
         if let Some(outcome) = wait.outcome().or_else(|| self.interruption(running.who, &wait)) {
-            let fs = Arc::clone(self);
+            let files = Arc::clone(self);
             return self.workers.run(move || match running.batch.end_wait(&wait, outcome) {
-                Ok(()) => fs.continue_lines(running),
-                Err(e) => fs.finish_lines(running, Err(e)),
+                Ok(()) => files.continue_lines(running),
+                Err(e) => files.finish_lines(running, Err(e)),
             });
         }
         if wait.take_due_question() {
@@ -95,8 +95,8 @@ impl Fs {
         let due = Instant::now() + wait.pause().min(CHECK_PAUSE);
         let mut parked = Some((Arc::clone(self), running, wait));
         let check = move |_| {
-            if let Some((fs, running, wait)) = parked.take() {
-                fs.check_wait(running, wait);
+            if let Some((files, running, wait)) = parked.take() {
+                files.check_wait(running, wait);
             }
             true
         };

@@ -30,10 +30,10 @@ use std::time::{Duration, Instant};
 
 use fuser::{Errno, ReplyData};
 
+use super::VirtualFiles;
 use super::feed_readers::Reader;
 use crate::control::feed::{Backlog, eviction_line, removal_line};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::access::permissions::guard;
 use crate::fuse::caller::Caller;
 use crate::key::{RecordKind, Tenant};
@@ -66,7 +66,7 @@ impl QueueCounts {
     }
 }
 
-impl Fs {
+impl VirtualFiles {
     /// Adds a reader, and returns its handle. The first one starts the feed.
     pub(super) fn open_feed(self: &Arc<Self>, who: Caller, tenant: Option<Tenant>) -> Result<u64> {
         let (who, handle) = (who.credentials(), self.streams.new_handle());
@@ -99,18 +99,18 @@ impl Fs {
         let (sender, events) = mpsc::channel();
         let counts = Arc::new(QueueCounts::default());
         let thread_counts = Arc::clone(&counts);
-        let fs = Arc::downgrade(self);
+        let files = Arc::downgrade(self);
         spawn("fencefs-feed", move || {
             while let Ok(event) = events.recv() {
                 thread_counts.queued.fetch_sub(1, Ordering::Relaxed);
-                let Some(fs) = fs.upgrade() else { return };
+                let Some(files) = files.upgrade() else { return };
                 match event {
-                    FeedEvent::Evicted(eviction) => fs.feed_eviction(&eviction),
-                    FeedEvent::Removed(scope, generation) => fs.feed_removal(&scope, generation),
-                    FeedEvent::End => fs.update_readers(|reader| reader.has_ended = true),
+                    FeedEvent::Evicted(eviction) => files.feed_eviction(&eviction),
+                    FeedEvent::Removed(scope, generation) => files.feed_removal(&scope, generation),
+                    FeedEvent::End => files.update_readers(|reader| reader.has_ended = true),
                 }
                 if let count @ 1.. = thread_counts.dropped.swap(0, Ordering::Relaxed) {
-                    fs.update_readers(|reader| reader.backlog.miss(count));
+                    files.update_readers(|reader| reader.backlog.miss(count));
                 }
             }
         })?;
@@ -195,16 +195,16 @@ impl Fs {
             None if !blocks => return reply.error(Errno::EAGAIN),
             None => {}
         }
-        let (fs, mut reply) = (Arc::downgrade(self), Some(reply));
+        let (files, mut reply) = (Arc::downgrade(self), Some(reply));
         let attempt = move |is_due: bool| {
-            let Some(fs) = fs.upgrade() else { return true };
-            let text = fs.streams.feed.take(handle, size);
+            let Some(files) = files.upgrade() else { return true };
+            let text = files.streams.feed.take(handle, size);
             let Some(reply) = reply.take_if(|_| is_due || text.is_some()) else { return false };
             match text {
                 Some(text) => reply.data(&text),
                 // A caller that the daemon cannot see is interrupted each time, so that it can be killed.
                 None if has_signal(tid).unwrap_or(true) => reply.error(Errno::EINTR),
-                None => fs.read_feed(tid, handle, size, blocks, reply),
+                None => files.read_feed(tid, handle, size, blocks, reply),
             }
             true
         };

@@ -1,4 +1,8 @@
-//! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
+//! `VirtualFiles` serves the files in `.fencefs`.
+//! It owns their open streams, and the readers of the event feed.
+//! It may call the rooms `AccessControl` and `NodeView`.
+//!
+//! The files are control, status, metrics, requests, fleet, events, and by-key.
 //!
 //! # The files in .fencefs (docs/reference/control-file.md)
 //!
@@ -21,6 +25,7 @@ pub(super) mod streams;
 mod twins;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fuser::{
     FileAttr, FileHandle, FileType, FopenFlags, PollEvents, PollNotifier, ReplyData, ReplyEmpty, ReplyOpen,
@@ -28,20 +33,29 @@ use fuser::{
 };
 use serde_json::{Map, Value};
 
-use super::Fs;
+use super::access::AccessControl;
 use super::caller::Caller;
+use super::inodes::Inodes;
 use super::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
+use super::kernel_cache::KernelCache;
+use super::node_view::NodeView;
 use super::open_files::request::Position;
+use super::open_files::table::OpenFileTable;
 use super::reply::{Answer, errno};
+use super::takeover::gate::Gate;
+use crate::config::MountSettings;
 use crate::control::batch::MOST_WAITING_BYTES;
 use crate::control::ioctl;
 use crate::control::permission::{Requester, Restrictions};
+use crate::control::removals::Removals;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
-use streams::{Asker, Written};
+use crate::store::Store;
+use crate::workers::Workers;
+use streams::{Asker, Streams, Written};
 
 /// JSON objects, one a line.
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
@@ -62,9 +76,58 @@ fn no_such_file() -> Error {
     Error::new(Kind::NotFound, "no such file in .fencefs")
 }
 
-impl Fs {
+/// Serves `.fencefs`.
+pub(super) struct VirtualFiles {
+    streams: Streams,
+    access: Arc<AccessControl>,
+    view: Arc<NodeView>,
+    gate: Arc<Gate>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    removals: Arc<Removals>,
+    store: Arc<Store>,
+}
+
+tables!(VirtualFiles {
+    streams
+} except {
+    access, view, gate, opens, workers, cache, inodes, settings, removals, store
+});
+
+impl VirtualFiles {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        removals: &Arc<Removals>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        gate: &Arc<Gate>,
+        view: &Arc<NodeView>,
+        access: &Arc<AccessControl>,
+    ) -> Arc<Self> {
+        Arc::new(VirtualFiles {
+            streams: Streams::new(inodes.incarnation(), workers.timer()),
+            access: Arc::clone(access),
+            view: Arc::clone(view),
+            gate: Arc::clone(gate),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            removals: Arc::clone(removals),
+            store: Arc::clone(store),
+        })
+    }
+
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
-    pub(crate) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
+    pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
         let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.node_in_slot(v.scope) };
         let above = dir.and_then(|d| self.store.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
@@ -101,7 +164,7 @@ impl Fs {
         super::reply::current(self.inodes.virtual_ino(v), kind, attr)
     }
 
-    pub(crate) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
+    pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
         let found = self.rows(dir).into_iter().skip(2).find(|(row, _)| *row == name);
         let (_, mut file) = found.ok_or_else(no_such_file)?;
         if file.is_control() {
@@ -120,7 +183,7 @@ impl Fs {
         }
     }
 
-    pub(crate) fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
+    pub(super) fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
         let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.above())];
         if dir.what == VirtualFile::Directory {
             let files = NAMES.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
@@ -129,9 +192,9 @@ impl Fs {
         rows
     }
 
-    pub(crate) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool, reply: ReplyOpen) {
-        let fs = Arc::clone(self);
-        let open = move || match fs.open_stream(who, v, writes) {
+    pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool, reply: ReplyOpen) {
+        let files = Arc::clone(self);
+        let open = move || match files.open_stream(who, v, writes) {
             Ok(handle) if v.is_control() || v.what == VirtualFile::Events => {
                 reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_STREAM);
             }
@@ -178,7 +241,7 @@ impl Fs {
     }
 
     /// What the mount knows of itself; for a tenant, of what is that tenant's.
-    pub(crate) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
+    pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
             passthrough: self.opens.is_passthrough(),
             unlinked_bytes: self.opens.unlinked_bytes(&self.store, tenant),
@@ -191,7 +254,7 @@ impl Fs {
     }
 
     /// READ of a virtual file.
-    pub(crate) fn read_virtual(
+    pub(super) fn read_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -208,19 +271,19 @@ impl Fs {
             return self.streams.read_at(fh.0, offset, size, reply);
         }
         let who = who.with_host_ids();
-        self.once_ended(who, v, fh, move |fs, ended| match ended {
+        self.once_ended(who, v, fh, move |files, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's own file speaks of it alone; of one that is gone there is nothing to say.
-                let status = || fs.access.tenant_of_scope(v).and_then(|t| fs.status_text(t.as_ref()));
+                let status = || files.access.tenant_of_scope(v).and_then(|t| files.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
-                fs.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
+                files.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
             }
         });
     }
 
     /// POLL of a virtual file. An error of the line that this ends is in its reply.
-    pub(crate) fn poll_virtual(
+    pub(super) fn poll_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -232,13 +295,13 @@ impl Fs {
         if v.what == VirtualFile::Events {
             return reply.poll(self.streams.feed.poll(fh.0, notifier));
         }
-        self.once_ended(who.with_host_ids(), v, fh, move |fs, _| {
-            reply.poll(fs.streams.poll(fh.0, events, notifier))
+        self.once_ended(who.with_host_ids(), v, fh, move |files, _| {
+            reply.poll(files.streams.poll(fh.0, events, notifier))
         });
     }
 
     /// FLUSH of a virtual file.
-    pub(crate) fn flush_virtual(
+    pub(super) fn flush_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -259,12 +322,12 @@ impl Fs {
     }
 
     /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
-    pub(crate) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
+    pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
-            let fs = Arc::clone(self);
+            let files = Arc::clone(self);
             self.workers.run(move || {
-                fs.run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_late_failure)))
+                files.run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_late_failure)))
             });
         }
         reply.ok();
@@ -279,15 +342,15 @@ impl Fs {
         then: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
         let Some(begun) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
-        let fs = Arc::clone(self);
+        let files = Arc::clone(self);
         self.workers.run(move || {
             // The container is that of the write: a close cannot look it up.
-            fs.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
+            files.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
         });
     }
 
     /// WRITE to a virtual file: commands.
-    pub(crate) fn write_virtual(
+    pub(super) fn write_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -300,16 +363,16 @@ impl Fs {
         }
         // A command may evict: never on the event loop.
         let data = data.to_vec();
-        let fs = Arc::clone(self);
+        let files = Arc::clone(self);
         self.workers.run(move || {
             // Now: an unfinished line may be carried out when its writer is gone.
             let who = who.identified();
-            let (length, is_confined) = (data.len() as u32, fs.is_confined(who, v));
-            let lines = fs.streams.take_lines(fh.0, Written { who, is_confined, text: data });
+            let (length, is_confined) = (data.len() as u32, files.is_confined(who, v));
+            let lines = files.streams.take_lines(fh.0, Written { who, is_confined, text: data });
             if lines.text.is_empty() {
                 return reply.written(length);
             }
-            fs.run_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
+            files.run_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
         });
     }
 
@@ -323,7 +386,7 @@ impl Fs {
     }
 
     /// IOCTL of a control file. Returns the argument with the results.
-    pub(crate) fn control_ioctl(
+    pub(super) fn control_ioctl(
         &self,
         who: Caller,
         v: VirtualIno,
@@ -337,8 +400,23 @@ impl Fs {
     }
 
     /// Who asks, through this control file.
-    pub(crate) fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
+    fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_scope(v)? })
+    }
+
+    /// The handles of the open files, each with the thread that opened it.
+    pub(super) fn openers(&self) -> Vec<(u64, u32)> {
+        self.streams.openers()
+    }
+
+    /// Leaves the reads and writes that wait to the next daemon.
+    pub(super) fn abandon(&self, wait: Duration) {
+        self.streams.abandon(wait);
+    }
+
+    /// Ends the waits, when the mount is gone.
+    pub(super) fn end(&self) {
+        self.streams.end();
     }
 }

@@ -47,12 +47,12 @@ use fuser::{Errno, PollEvents, PollNotifier, ReplyData};
 use lru::LruCache;
 use parking_lot::Mutex;
 
+use super::VirtualFiles;
 use super::feed_readers::Readers;
 use super::twins::Twins;
 use crate::config::limits;
 use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
 use crate::control::command::{ends_in_open_wait, newlines, whole_lines};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -120,7 +120,7 @@ struct Tables {
 tables!(Tables { streams, latest });
 
 /// Open virtual files, and each user's latest replies.
-pub(in crate::fuse) struct Streams {
+pub(super) struct Streams {
     tables: Arc<Mutex<Tables>>,
     /// Reads that wait for a line.
     pub(super) reads: Parked,
@@ -137,7 +137,7 @@ pub(in crate::fuse) struct Streams {
 tables!(Streams { tables, reads, waits, questions, twins, feed });
 
 impl Streams {
-    pub(in crate::fuse) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
+    pub(super) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
         let reads = Parked::new("fencefs-line", 1, timer);
         let waits = Parked::new("fencefs-waits", 1, timer);
         let questions = Pool::on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
@@ -154,7 +154,7 @@ impl Streams {
     }
 
     /// Another daemon is asked: nobody who waits is answered.
-    pub(in crate::fuse) fn abandon(&self, wait: Duration) {
+    pub(super) fn abandon(&self, wait: Duration) {
         self.reads.abandon(wait);
         // The next daemon does not know their handles, so it refuses the resent writes and runs no line twice.
         self.waits.abandon(wait);
@@ -163,7 +163,7 @@ impl Streams {
     }
 
     /// The mount is gone: so are those who wait.
-    pub(in crate::fuse) fn end(&self) {
+    pub(super) fn end(&self) {
         self.reads.end();
         self.waits.end();
     }
@@ -200,7 +200,7 @@ impl Streams {
     }
 
     /// The handles of the open files, each with the thread that opened it.
-    pub(in crate::fuse) fn openers(&self) -> Vec<(u64, u32)> {
+    pub(super) fn openers(&self) -> Vec<(u64, u32)> {
         self.tables.lock().streams.iter().map(|(handle, stream)| (*handle, stream.opener)).collect()
     }
 
@@ -363,7 +363,7 @@ impl Streams {
     }
 }
 
-impl Fs {
+impl VirtualFiles {
     /// Tells whoever waits for a removal how it is, if an attempt at it has ended: it may have done so before anybody
     /// waited.
     pub(super) fn tell_if_ended(&self, generation: Generation) {
@@ -386,23 +386,23 @@ impl Fs {
 }
 
 /// Adds a line to the streams that wait for a removal whenever an attempt ends, in the order of the ends.
-pub(in crate::fuse) fn report_outcomes(fs: &Arc<Fs>) {
-    let (weak, timer) = (Arc::downgrade(fs), Arc::downgrade(fs.workers.timer()));
+pub(in crate::fuse) fn report_outcomes(files: &Arc<VirtualFiles>) {
+    let (weak, timer) = (Arc::downgrade(files), Arc::downgrade(files.workers.timer()));
     let reporter = Arc::new(Pool::on_demand("fencefs-outcome", 1));
-    fs.removals.on_outcome(move |generation| {
-        let (fs, reporter) = (weak.clone(), Arc::clone(&reporter));
-        let report = move || fs.upgrade().iter().for_each(|fs| report_outcome(fs, generation));
+    files.removals.on_outcome(move |generation| {
+        let (files, reporter) = (weak.clone(), Arc::clone(&reporter));
+        let report = move || files.upgrade().iter().for_each(|files| report_outcome(files, generation));
         // By way of the timer: the caller holds a lock that the report needs.
         timer.upgrade().map(|timer| timer.once(Instant::now(), move || reporter.run(report))).is_some()
     });
 }
 
-fn report_outcome(fs: &Fs, generation: Generation) {
-    if !fs.streams.awaits(generation) {
+fn report_outcome(files: &VirtualFiles, generation: Generation) {
+    if !files.streams.awaits(generation) {
         return;
     }
-    match fs.removals.request(&RequestName::Generation(generation)) {
-        Ok(request) => fs.tell_end(&request),
+    match files.removals.request(&RequestName::Generation(generation)) {
+        Ok(request) => files.tell_end(&request),
         Err(e) => log::warn!("cannot look up the outcome of removal {generation}: {e}"),
     }
 }
