@@ -60,13 +60,13 @@ use super::access::entry::{NamedEntry, RequestName};
 use super::access::permissions::NewMode;
 use super::access::set_id;
 use super::caller::Caller;
+use super::cut_off::CAPABILITY;
 use super::in_hand::{Dispatcher, InHand};
 use super::locked_dirs::Locked;
 use super::namespace::dirs::NewEntry;
 use super::namespace::readdir::Listing;
 use super::namespace::setattr::set_time;
 use super::namespace::xattr::kind_of_attribute;
-use super::open_files::cut_off::CAPABILITY;
 use super::open_files::mapped_pages::Source;
 use super::open_files::request::{Position, WriteRequest};
 use super::publisher::ValuePublisher;
@@ -615,7 +615,7 @@ impl Filesystem for Dispatcher {
         }
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
-        if name == CAPABILITY && size == 0 && fs.write_refusal(ino).is_some() {
+        if name == CAPABILITY && size == 0 && fs.revoker.write_refusal(ino).is_some() {
             return reply.size(1);
         }
         fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
@@ -634,7 +634,7 @@ impl Filesystem for Dispatcher {
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Other, ino);
-        if let Some(refusal) = fs.write_refusal(ino).filter(|_| name == CAPABILITY) {
+        if let Some(refusal) = fs.revoker.write_refusal(ino).filter(|_| name == CAPABILITY) {
             return reply.error(errno(&refusal));
         }
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));

@@ -7,6 +7,7 @@ mod access;
 mod at_rest;
 mod caller;
 mod closer;
+mod cut_off;
 mod dispatch;
 mod event_loops;
 mod file_io;
@@ -47,6 +48,7 @@ use crate::store::{NodeId, Store};
 use crate::workers::Workers;
 use access::AccessControl;
 use closer::FileCloser;
+use cut_off::DescriptorRevoker;
 use file_io::FileIo;
 use identify::Idmap;
 use inodes::Inodes;
@@ -56,7 +58,6 @@ use loads::channels::Channels;
 use locked_dirs::LockedDirs;
 use lookup_counts::LookupCounter;
 use node_view::NodeView;
-use open_files::cut_off::Aliases;
 use open_files::pending_write::Writes;
 use open_files::retried_lookups::Retries;
 use open_files::table::OpenFileTable;
@@ -97,7 +98,6 @@ enum Inode {
 struct Fs {
     /// The descriptors that added event loops read from.
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
-    aliases: Aliases,
     channels: Channels,
     /// Set in a stand-in.
     stand_in: Option<stand_in::StandIn>,
@@ -112,6 +112,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     closer: Arc<FileCloser>,
     io: Arc<FileIo>,
@@ -136,7 +137,7 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, aliases, channels, stand_in, backings, virtual_files, scheduler, tickets, publisher, held,
+    added_loops, channels, stand_in, backings, revoker, virtual_files, scheduler, tickets, publisher, held,
     gate, opens, workers, cache, inodes, store
 } except {
     closer, io, access, view, lookups, locked, retries, writes, settings, removals

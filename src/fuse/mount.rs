@@ -10,6 +10,7 @@ use fuser::{Config, MountOption, Session, SessionACL};
 
 use super::access::AccessControl;
 use super::closer::FileCloser;
+use super::cut_off::{self, DescriptorRevoker};
 use super::event_loops::{self, Loops};
 use super::file_io::FileIo;
 use super::identify::Idmap;
@@ -21,7 +22,6 @@ use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events}
 use super::locked_dirs::LockedDirs;
 use super::lookup_counts::LookupCounter;
 use super::node_view::NodeView;
-use super::open_files::cut_off;
 use super::open_files::pending_write::Writes;
 use super::open_files::retried_lookups::Retries;
 use super::open_files::table::OpenFileTable;
@@ -218,10 +218,10 @@ impl Fs {
         let virtual_files = VirtualFiles::new(
             &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
         );
+        let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view);
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
-            aliases: Default::default(),
             channels: Default::default(),
             stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
             backings: Default::default(),
@@ -230,6 +230,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            revoker,
             virtual_files,
             closer,
             io,
@@ -393,7 +394,7 @@ impl Mount {
             mount.fs.tickets.inherit_retries();
         }
         store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
-        cut_off::start(&mount.fs, mountpoint, &device, identity);
+        cut_off::start(&mount.fs.revoker, mountpoint, &device, identity);
         event_loops::start(&mount.fs, device, acl);
         streams::report_outcomes(&mount.fs.virtual_files);
         boundary::start(&mount.fs.cache);

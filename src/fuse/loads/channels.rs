@@ -214,7 +214,7 @@ impl Fs {
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;
-        self.call_own_mount(listener.as_fd(), |directory| {
+        self.revoker.call_own_mount(listener.as_fd(), |directory| {
             // Through a clone, the socket does not make the mountpoint busy.
             let clone =
                 open_tree(CWD, directory, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;

@@ -44,7 +44,7 @@ impl Fs {
                 if let Some(socket) = self.socket_named(&name, false) {
                     return reply.answer(Ok(TimedAttr::uncached(socket)));
                 }
-                match self.lookup_alias(&name) {
+                match self.revoker.lookup_alias(&name) {
                     Some(Ok((attr, generation))) => reply.entry(&NO_CACHE, &attr, generation),
                     Some(Err(e)) => reply.answer(Err(e)),
                     None => reply

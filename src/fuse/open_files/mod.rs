@@ -3,7 +3,6 @@
 mod activity;
 pub(super) mod batch;
 mod create;
-pub(super) mod cut_off;
 mod handles;
 mod link_batch;
 pub(super) mod mapped_pages;

@@ -72,7 +72,7 @@ pub(crate) struct Uses {
     pub(crate) is_cold: OnceLock<bool>,
 }
 
-/// How far an inode's descriptors are cut off from a discarded value (`cut_off.rs`).
+/// How far an inode's descriptors are cut off from a discarded value (`cut_off/`).
 #[derive(Default)]
 pub(crate) struct Cut {
     /// The inode has had a handle that can read.

@@ -1,4 +1,7 @@
-//! Stops the descriptors of a value that the write watch has discarded, if one of them can read it.
+//! `DescriptorRevoker` stops the descriptors of a value that the write watch has discarded, if one of them
+//! can read it.
+//! It owns the aliases, and the route to the daemon's own mount.
+//! It may call the rooms `NodeView` and `LookupCounter`.
 //!
 //! With passthrough the kernel reads and writes without asking. The daemon has two means, and for both it must name the
 //! inode in a call on its own mount. It does so through an *alias*: a random name in `.fencefs` that exists for that call.
@@ -21,18 +24,22 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UT
 
 use crate::channels::threads::{CUT_OFF, HELD_THREADS};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::lookup_counts::LookupCounter;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::negative;
 use crate::key::RESERVED;
-use crate::os::{self, device::Number};
-use crate::store::NodeId;
+use crate::os;
+use crate::os::device::Number;
 use crate::store::open_writes::StagedState;
 use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
+use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
 /// The attribute that the kernel asks for before a write.
-pub(in crate::fuse) const CAPABILITY: &str = "security.capability";
+pub(super) const CAPABILITY: &str = "security.capability";
 /// How many inodes are cut off at once. Each waits for the write that is under way.
 const AT_ONCE: usize = 16;
 /// The pause after an attempt that failed.
@@ -53,7 +60,7 @@ enum Target {
 }
 
 /// The aliases that exist, and the threads that call them.
-pub(in crate::fuse) struct Aliases {
+struct Aliases {
     by_name: Mutex<HashMap<Box<[u8]>, Target>>,
     pool: Pool,
     mount: OnceLock<Arc<WeakMount>>,
@@ -68,55 +75,58 @@ impl Default for Aliases {
 }
 
 /// Lets the store list and cut off the descriptors of this mount. `connection` identifies a connection that outlives its daemons.
-pub(in crate::fuse) fn start(
-    fs: &Arc<Fs>,
+pub(super) fn start(
+    revoker: &Arc<DescriptorRevoker>,
     mountpoint: &Path,
     device: &Arc<OwnedFd>,
     connection: Option<u64>,
 ) {
     let directory = mountpoint.join(String::from_utf8_lossy(RESERVED).as_ref());
-    let mount =
-        Arc::new(WeakMount { fs: Arc::downgrade(fs), directory, device: Arc::downgrade(device), connection });
-    fs.aliases.mount.get_or_init(|| Arc::clone(&mount));
-    fs.store.survivors().set_descriptors(mount.clone());
-    fs.store.on_discarded(Arc::new(move |id, state, is_room_needed| {
+    let mount = Arc::new(WeakMount {
+        revoker: Arc::downgrade(revoker),
+        directory,
+        device: Arc::downgrade(device),
+        connection,
+    });
+    revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
+    revoker.store.survivors().set_descriptors(mount.clone());
+    revoker.store.on_discarded(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
-        mount.reach().is_some_and(|(fs, route)| fs.cut_off(id, state, means, route))
+        mount.reach().is_some_and(|(revoker, route)| revoker.cut_off(id, state, means, route))
     }));
 }
 
 /// The store's reference to the mount, which does not keep the mount alive.
 struct WeakMount {
-    fs: Weak<Fs>,
+    revoker: Weak<DescriptorRevoker>,
     directory: PathBuf,
     device: Weak<OwnedFd>,
     connection: Option<u64>,
 }
 
 impl WeakMount {
-    fn reach(&self) -> Option<(Arc<Fs>, Route)> {
-        let (fs, device) = (self.fs.upgrade()?, self.device.upgrade()?);
-        Some((fs, Route { directory: self.directory.clone(), device }))
+    fn reach(&self) -> Option<(Arc<DescriptorRevoker>, Route)> {
+        let (revoker, device) = (self.revoker.upgrade()?, self.device.upgrade()?);
+        Some((revoker, Route { directory: self.directory.clone(), device }))
     }
 }
 
 impl Descriptors for WeakMount {
     fn open_files(&self) -> Vec<OpenFile> {
-        self.fs.upgrade().map(|fs| fs.opens.with_passthrough()).unwrap_or_default()
+        self.revoker.upgrade().map(|revoker| revoker.opens.with_passthrough()).unwrap_or_default()
     }
 
     fn holder(&self, id: NodeId) -> Option<Holder> {
-        Some(Holder { connection: self.connection?, inode: self.fs.upgrade()?.inodes.number(id).0 })
+        Some(Holder { connection: self.connection?, inode: self.revoker.upgrade()?.inodes.number(id).0 })
     }
 
     fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
-        let Some((fs, route)) = self.reach().filter(|_| is_ours) else {
+        let Some((revoker, route)) = self.reach().filter(|_| is_ours) else {
             return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
         };
-        let mount = Arc::clone(&fs);
-        mount.aliases.pool.run(move || {
-            let revoke = |holder: &Holder| fs.call_alias(Target::Earlier(INodeNo(holder.inode)), &route);
+        Arc::clone(&revoker).aliases.pool.run(move || {
+            let revoke = |holder: &Holder| revoker.call_alias(Target::Earlier(INodeNo(holder.inode)), &route);
             done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
         });
     }
@@ -128,7 +138,36 @@ struct Route {
     device: Arc<OwnedFd>,
 }
 
-impl Fs {
+/// Cuts descriptors off, by calls on the daemon's own mount.
+pub(super) struct DescriptorRevoker {
+    aliases: Aliases,
+    view: Arc<NodeView>,
+    lookups: Arc<LookupCounter>,
+    opens: Arc<OpenFileTable>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, store });
+
+impl DescriptorRevoker {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        opens: &Arc<OpenFileTable>,
+        lookups: &Arc<LookupCounter>,
+        view: &Arc<NodeView>,
+    ) -> Arc<Self> {
+        Arc::new(DescriptorRevoker {
+            aliases: Aliases::default(),
+            view: Arc::clone(view),
+            lookups: Arc::clone(lookups),
+            opens: Arc::clone(opens),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+
     /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
     fn cut_off(self: &Arc<Self>, id: NodeId, state: &Arc<StagedState>, means: Means, route: Route) -> bool {
         let Some(open) = self.opens.node(id) else { return true };
@@ -144,10 +183,10 @@ impl Fs {
         if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
             return is_revoked;
         }
-        let fs = Arc::clone(self);
+        let revoker = Arc::clone(self);
         self.aliases.pool.run(move || {
             let cut = &open.uses.cut;
-            match (fs.call_alias(Target::Node(id, means), &route), means) {
+            match (revoker.call_alias(Target::Node(id, means), &route), means) {
                 (Ok(()), Means::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
                 (Ok(()), Means::Revoke) => {
                     log::warn!(
@@ -193,7 +232,7 @@ impl Fs {
     }
 
     /// Makes a call on the path of the daemon's own `.fencefs`. Of the daemon's descriptors it can use only `kept`.
-    pub(in crate::fuse) fn call_own_mount(
+    pub(super) fn call_own_mount(
         &self,
         kept: BorrowedFd<'_>,
         call: impl FnOnce(&Path) -> rustix::io::Result<()> + Send,
@@ -204,7 +243,7 @@ impl Fs {
     }
 
     /// The attributes and the generation that answer the LOOKUP of a name in `.fencefs`, if that is an alias.
-    pub(in crate::fuse) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
+    pub(super) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
         let target = *self.aliases.by_name.lock().get(name)?;
         let (id, means) = match target {
             Target::Node(id, means) => (id, means),
@@ -222,7 +261,7 @@ impl Fs {
     }
 
     /// The error for the next passthrough write of an inode, if that is to fail.
-    pub(in crate::fuse) fn write_refusal(&self, ino: INodeNo) -> Option<Error> {
+    pub(super) fn write_refusal(&self, ino: INodeNo) -> Option<Error> {
         let open = self.opens.node(self.inodes.node_or_nowhere(ino)).filter(|open| open.backing.is_some())?;
         open.uses.cut.cause.get().map(|state| state.error())
     }
