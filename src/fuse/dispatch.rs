@@ -62,6 +62,7 @@ use super::access::set_id;
 use super::caller::Caller;
 use super::cut_off::CAPABILITY;
 use super::in_hand::{Dispatcher, InHand};
+use super::loads::RecordLender;
 use super::locked_dirs::Locked;
 use super::namespace::dirs::NewEntry;
 use super::namespace::readdir::Listing;
@@ -270,7 +271,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin(Operation::Other, parent);
-        if let Some(socket) = fs.socket_named(name.as_bytes(), true) {
+        if let Some(socket) = fs.lender.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
         screen!(fs, req, reply, Asked::Mknod, About::NewName(&RequestName::new(parent, name), File));
@@ -677,20 +678,17 @@ impl Filesystem for Dispatcher {
                 fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.retain_batch(who, v, &argument));
             }
             Inode::Node(_) if cmd == link_ioctl::LINK => fs.link_batch(fs.caller(req), fh, in_data, reply),
-            Inode::Node(_) if cmd == CONNECT => fs.connect(fs.caller(req), ino, reply),
+            Inode::Node(_) if cmd == CONNECT => fs.lender.connect(fs.caller(req), ino, reply),
             Inode::Node(_) if cmd == BORROW => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.scheduler.on_pool(&fs, Work::Lookup, reply, move |fs| fs.borrow(who, ino, &argument));
+                fs.scheduler.on_pool(&fs.lender, Work::Lookup, reply, move |lender| {
+                    lender.borrow(who, ino, &argument)
+                });
             }
             Inode::Node(_) if cmd == LOOK_UP => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.scheduler.schedule(
-                    &fs,
-                    Plan::READ,
-                    reply,
-                    move |fs, _| fs.look_up_all(who, ino, &argument),
-                    send,
-                );
+                let run = move |lender: &Arc<RecordLender>, _: &_| lender.look_up_all(who, ino, &argument);
+                fs.scheduler.schedule(&fs.lender, Plan::READ, reply, run, send);
             }
             _ => reply.error(Errno::ENOTTY),
         }

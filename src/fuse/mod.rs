@@ -54,7 +54,7 @@ use identify::Idmap;
 use inodes::Inodes;
 use inodes::virtual_ino::VirtualIno;
 use kernel_cache::KernelCache;
-use loads::channels::Channels;
+use loads::RecordLender;
 use locked_dirs::LockedDirs;
 use lookup_counts::LookupCounter;
 use node_view::NodeView;
@@ -98,7 +98,6 @@ enum Inode {
 struct Fs {
     /// The descriptors that added event loops read from.
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
-    channels: Channels,
     /// Set in a stand-in.
     stand_in: Option<stand_in::StandIn>,
     /// Set if another daemon may take the connection over.
@@ -112,6 +111,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    lender: Arc<RecordLender>,
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     closer: Arc<FileCloser>,
@@ -137,7 +137,7 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, channels, stand_in, backings, revoker, virtual_files, scheduler, tickets, publisher, held,
+    added_loops, stand_in, backings, lender, revoker, virtual_files, scheduler, tickets, publisher, held,
     gate, opens, workers, cache, inodes, store
 } except {
     closer, io, access, view, lookups, locked, retries, writes, settings, removals

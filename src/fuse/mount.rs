@@ -19,6 +19,7 @@ use super::inodes::Inodes;
 use super::kernel_cache::declared_tenants::TenantDeclarer;
 use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events};
+use super::loads::RecordLender;
 use super::locked_dirs::LockedDirs;
 use super::lookup_counts::LookupCounter;
 use super::node_view::NodeView;
@@ -219,10 +220,23 @@ impl Fs {
             &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
         );
         let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view);
+        let lender = RecordLender::new(
+            &store,
+            &settings,
+            &inodes,
+            &workers,
+            &opens,
+            &writes,
+            &gate,
+            &view,
+            &access,
+            &scheduler,
+            &virtual_files,
+            &revoker,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
-            channels: Default::default(),
             stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
             backings: Default::default(),
             has_native_direct_io: AtomicBool::new(false),
@@ -230,6 +244,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            lender,
             revoker,
             virtual_files,
             closer,
@@ -274,7 +289,8 @@ impl Mount {
 
     /// Turns lending on, or notes for the status why it is off. Called before [`Mount::run`].
     pub(crate) fn set_lending(&self, users: Result<Users>) {
-        let refusal = users.and_then(|users| self.fs.start_lending(&users)).err().map(|e| e.to_string());
+        let refusal =
+            users.and_then(|users| self.fs.lender.start_lending(&users)).err().map(|e| e.to_string());
         refusal.iter().for_each(|why| log::info!("the client library gets no lent descriptors: {why}"));
         if let Some(serving) = &mut *self.fs.removals.serving.lock() {
             (serving.lending, serving.lending_off_reason) = (Some(refusal.is_none()), refusal);

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use fuser::{FileType, INodeNo};
 
+use super::RecordLender;
 use crate::control::load_ioctls;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
 use crate::os::access::{Credentials, READ, SEARCH};
@@ -23,9 +23,9 @@ use crate::workers::pool::Work;
 /// An open that sleeps and takes longer than this has waited for the disk.
 const COLD_OPEN: Duration = Duration::from_micros(80);
 
-impl Fs {
+impl RecordLender {
     /// `FENCEFS_IOC_LOOK_UP`.
-    pub(in crate::fuse) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let ((batch, _), (dir, _)) = (load_ioctls::parse(argument)?, self.searched(who, ino)?);
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
@@ -39,7 +39,7 @@ impl Fs {
 
     /// `FENCEFS_IOC_BORROW`. Lends the records in the order of their names, which is the order that the eviction policy learns. So it
     /// stops at the first name that needs its path.
-    pub(in crate::fuse) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
         let (through, channel) = (self.handles_for(who, ino)?, self.channels.get(number)?);
         let ((dir, credentials), opener) = (self.searched(who, ino)?, self.opens.processes.opener(who));

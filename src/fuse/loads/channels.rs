@@ -19,8 +19,8 @@ use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::net::{self, AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
+use super::RecordLender;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::Answer;
@@ -40,7 +40,7 @@ const MOST_UNREAD: usize = 512;
 
 /// The state of lending.
 #[derive(Default)]
-pub(in crate::fuse) struct Channels {
+pub(super) struct Channels {
     /// Opens records through the lending mount. It is set only if lending is on.
     handles: OnceLock<Arc<Handles>>,
     /// Each channel's tenant and stage, by its number.
@@ -130,11 +130,6 @@ impl Channels {
         unread.sum()
     }
 
-    /// Whether a socket is being bound. That takes requests which only this daemon can answer.
-    pub(in crate::fuse) fn is_binding(&self) -> bool {
-        self.all.lock().values().any(|(_, stage)| matches!(stage, Stage::Unbound | Stage::Bound))
-    }
-
     /// Takes a number for a new channel, if the limits allow one.
     fn begin(&self, tenant: u32) -> Result<u64> {
         let mut all = self.all.lock();
@@ -159,9 +154,9 @@ impl Channels {
     }
 }
 
-impl Fs {
+impl RecordLender {
     /// Turns lending on, unless the store's mount cannot be made safe for it.
-    pub(in crate::fuse) fn start_lending(&self, users: &Users) -> Result<()> {
+    pub(crate) fn start_lending(&self, users: &Users) -> Result<()> {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
@@ -183,22 +178,22 @@ impl Fs {
     }
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
-    pub(in crate::fuse) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
+    pub(crate) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let home = self.handles_for(who, ino).and_then(|_| self.store.home_of(self.inodes.node(ino)?));
         let number = match home.and_then(|home| self.channels.begin(home.number)) {
             Ok(number) => number,
             Err(e) => return reply.answer(Err(e)),
         };
-        let fs = Arc::clone(self);
+        let lender = Arc::clone(self);
         let meet = move || {
-            let listener = fs.listen(number);
+            let listener = lender.listen(number);
             reply.answer(listener.as_ref().map(|_| number.to_ne_bytes().to_vec()).map_err(|e| {
                 log::debug!("cannot make a channel: {e}");
                 Error::os("cannot make a channel", Errno::BUSY)
             }));
-            fs.channels.set(number, Some(Stage::Listening));
-            let opened = listener.ok().and_then(|listener| fs.accept(number, &listener).ok());
-            opened.unwrap_or_else(|| fs.channels.set(number, None));
+            lender.channels.set(number, Some(Stage::Listening));
+            let opened = listener.ok().and_then(|listener| lender.accept(number, &listener).ok());
+            opened.unwrap_or_else(|| lender.channels.set(number, None));
         };
         if spawn("fencefs-channel", meet).is_err() {
             self.channels.set(number, None);
@@ -238,7 +233,7 @@ impl Fs {
     }
 
     /// The attributes of the socket with this name in `.fencefs`: for its LOOKUP, or with `is_made` for the MKNOD of its bind(2).
-    pub(in crate::fuse) fn socket_named(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
+    pub(crate) fn socket_named(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
         let number = u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()?;
         match (&mut self.channels.all.lock().get_mut(&number)?.1, is_made) {
             (stage @ Stage::Unbound, true) => *stage = Stage::Bound,
@@ -246,5 +241,10 @@ impl Fs {
             _ => return None,
         }
         Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
+    }
+
+    /// Whether a socket is being bound. That takes requests which only this daemon can answer.
+    pub(crate) fn is_binding(&self) -> bool {
+        self.channels.all.lock().values().any(|(_, stage)| matches!(stage, Stage::Unbound | Stage::Bound))
     }
 }

@@ -1,4 +1,89 @@
-//! Requests that serve many keys at once, so that a client loads a prompt without a request for each key.
+//! `RecordLender` looks up many keys in one request, and lends their records.
+//! It owns the sockets that carry the descriptors to clients.
+//! It may call the rooms `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `AccessControl` and
+//! `NodeView`.
+//!
+//! A client thus loads a prompt without a request for each key.
 
 mod batches;
-pub(super) mod channels;
+mod channels;
+
+use std::sync::Arc;
+
+use crate::config::MountSettings;
+use crate::fuse::access::AccessControl;
+use crate::fuse::cut_off::DescriptorRevoker;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::scheduler::schedule::Scheduled;
+use crate::fuse::takeover::gate::Gate;
+use crate::fuse::virtual_files::VirtualFiles;
+use crate::store::Store;
+use crate::workers::Workers;
+use channels::Channels;
+
+/// Serves the ioctls with which the client library loads values.
+pub(super) struct RecordLender {
+    channels: Channels,
+    revoker: Arc<DescriptorRevoker>,
+    virtual_files: Arc<VirtualFiles>,
+    scheduler: Arc<RequestScheduler>,
+    access: Arc<AccessControl>,
+    view: Arc<NodeView>,
+    gate: Arc<Gate>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    store: Arc<Store>,
+}
+
+tables!(RecordLender {
+    channels
+} except {
+    revoker, virtual_files, scheduler, access, view, gate, writes, opens, workers, inodes, settings, store
+});
+
+impl Scheduled for RecordLender {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}
+
+impl RecordLender {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        writes: &Arc<Writes>,
+        gate: &Arc<Gate>,
+        view: &Arc<NodeView>,
+        access: &Arc<AccessControl>,
+        scheduler: &Arc<RequestScheduler>,
+        virtual_files: &Arc<VirtualFiles>,
+        revoker: &Arc<DescriptorRevoker>,
+    ) -> Arc<Self> {
+        Arc::new(RecordLender {
+            channels: Channels::default(),
+            revoker: Arc::clone(revoker),
+            virtual_files: Arc::clone(virtual_files),
+            scheduler: Arc::clone(scheduler),
+            access: Arc::clone(access),
+            view: Arc::clone(view),
+            gate: Arc::clone(gate),
+            writes: Arc::clone(writes),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            store: Arc::clone(store),
+        })
+    }
+}

@@ -41,7 +41,7 @@ impl Fs {
                 }
             }
             Inode::Virtual(v) => {
-                if let Some(socket) = self.socket_named(&name, false) {
+                if let Some(socket) = self.lender.socket_named(&name, false) {
                     return reply.answer(Ok(TimedAttr::uncached(socket)));
                 }
                 match self.revoker.lookup_alias(&name) {

@@ -268,7 +268,7 @@ impl Fs {
         let mut open = OpenFiles::new();
         open.extend(self.opens.served_by_daemon().into_iter().map(|(fh, tid)| (OpenId::Value(fh), tid)));
         open.extend(self.virtual_files.openers().into_iter().map(|(fh, tid)| (OpenId::Virtual(fh), tid)));
-        open.extend(self.channels.is_binding().then_some((OpenId::Channels, 0)));
+        open.extend(self.lender.is_binding().then_some((OpenId::Channels, 0)));
         drain.awaited(open, Instant::now())
     }
 
