@@ -59,6 +59,8 @@ use fuser::{
 use super::access::entry::{NamedEntry, RequestName};
 use super::access::permissions::NewMode;
 use super::access::set_id;
+use super::attributes::setattr::set_time;
+use super::attributes::xattr::kind_of_attribute;
 use super::caller::Caller;
 use super::cut_off::CAPABILITY;
 use super::in_hand::{Dispatcher, InHand};
@@ -66,8 +68,6 @@ use super::loads::RecordLender;
 use super::locked_dirs::Locked;
 use super::namespace::dirs::NewEntry;
 use super::namespace::readdir::Listing;
-use super::namespace::setattr::set_time;
-use super::namespace::xattr::kind_of_attribute;
 use super::open_files::mapped_pages::Source;
 use super::open_files::request::{Position, WriteRequest};
 use super::publisher::ValuePublisher;
@@ -248,7 +248,7 @@ impl Filesystem for Dispatcher {
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Setattr, About::Inode(ino));
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
-        fs.setattr(fs.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
+        fs.attribute_editor.setattr(fs.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
@@ -603,7 +603,8 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
-        fs.change_xattr(who, ino, reply, move |fs, id| fs.setxattr(who, id, &name, &value, flags));
+        fs.attribute_editor
+            .change_xattr(who, ino, reply, move |editor, id| editor.setxattr(who, id, &name, &value, flags));
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -619,7 +620,13 @@ impl Filesystem for Dispatcher {
         if name == CAPABILITY && size == 0 && fs.revoker.write_refusal(ino).is_some() {
             return reply.size(1);
         }
-        fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
+        fs.attribute_editor.getxattr(
+            fs.caller_at(req, Call::Inspect, ino),
+            ino,
+            Some(name.as_bytes()),
+            size,
+            reply,
+        );
         // The kernel asks for this before a first write, so the client is now busy copying its value.
         if name == CAPABILITY {
             fs.publisher.prepare_next_temporary();
@@ -630,7 +637,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
-        fs.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
+        fs.attribute_editor.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -640,7 +647,8 @@ impl Filesystem for Dispatcher {
         }
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let (who, name) = (fs.caller_at(req, Call::Change, ino), name.as_bytes().to_vec());
-        fs.change_xattr(who, ino, reply, move |fs, id| fs.removexattr(who, id, &name));
+        fs.attribute_editor
+            .change_xattr(who, ino, reply, move |editor, id| editor.removexattr(who, id, &name));
     }
 
     fn ioctl(
@@ -675,7 +683,9 @@ impl Filesystem for Dispatcher {
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.scheduler.on_pool(&fs, Work::Change, reply, move |fs| fs.retain_batch(who, v, &argument));
+                fs.scheduler.on_pool(&fs.attribute_editor, Work::Change, reply, move |editor| {
+                    editor.retain_batch(who, v, &argument)
+                });
             }
             Inode::Node(_) if cmd == link_ioctl::LINK => fs.link_batch(fs.caller(req), fh, in_data, reply),
             Inode::Node(_) if cmd == CONNECT => fs.lender.connect(fs.caller(req), ino, reply),

@@ -5,6 +5,7 @@
 mod access;
 #[cfg(feature = "failpoints")]
 mod at_rest;
+mod attributes;
 mod caller;
 mod closer;
 mod cut_off;
@@ -47,6 +48,7 @@ use crate::control::removals::Removals;
 use crate::store::{NodeId, Store};
 use crate::workers::Workers;
 use access::AccessControl;
+use attributes::AttributeEditor;
 use closer::FileCloser;
 use cut_off::DescriptorRevoker;
 use file_io::FileIo;
@@ -111,6 +113,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    attribute_editor: Arc<AttributeEditor>,
     lender: Arc<RecordLender>,
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
@@ -140,7 +143,7 @@ tables!(Fs {
     added_loops, stand_in, backings, lender, revoker, virtual_files, scheduler, tickets, publisher, held,
     gate, opens, workers, cache, inodes, store
 } except {
-    closer, io, access, view, lookups, locked, retries, writes, settings, removals
+    attribute_editor, closer, io, access, view, lookups, locked, retries, writes, settings, removals
 });
 
 impl Scheduled for Fs {

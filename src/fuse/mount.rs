@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use fuser::{Config, MountOption, Session, SessionACL};
 
 use super::access::AccessControl;
+use super::attributes::AttributeEditor;
 use super::closer::FileCloser;
 use super::cut_off::{self, DescriptorRevoker};
 use super::event_loops::{self, Loops};
@@ -234,6 +235,17 @@ impl Fs {
             &virtual_files,
             &revoker,
         );
+        let attribute_editor = AttributeEditor::new(
+            &store,
+            &inodes,
+            &cache,
+            &opens,
+            &view,
+            &access,
+            &tickets,
+            &scheduler,
+            &virtual_files,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
@@ -244,6 +256,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            attribute_editor,
             lender,
             revoker,
             virtual_files,

@@ -5,6 +5,3 @@ mod find;
 mod lookup;
 pub(super) mod readdir;
 mod rename;
-mod retain;
-pub(super) mod setattr;
-pub(super) mod xattr;

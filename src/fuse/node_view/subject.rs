@@ -8,14 +8,11 @@ use std::sync::Arc;
 
 use super::NodeView;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::state::Write;
-use crate::os::{self, XattrMode};
-use crate::store::writing::attributes;
-use crate::store::{NodeId, SetAttr};
+use crate::store::NodeId;
 
 /// The attribute of a record that keeps its access ACL.
 pub(crate) const KEPT_ACCESS: &str = "user.fencefs.acl";
@@ -158,77 +155,5 @@ impl NodeView {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())
-    }
-}
-
-impl Fs {
-    /// Sets or removes an attribute of a file that is no record.
-    fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
-        match value {
-            Some(value) => self.store.write_attribute(to, (name, value), XattrMode::Set),
-            None => os::xattr_remove(to, name).map(drop),
-        }
-    }
-
-    /// Follows up a change of one attribute. A writer's change stays its own through the publication; a key's goes to its staged values.
-    pub(crate) fn share_attribute(
-        &self,
-        who: Caller,
-        id: NodeId,
-        name: &str,
-        value: Option<&[u8]>,
-    ) -> Result<()> {
-        stall!("xattr.share");
-        if self.view.unpublished(who, id).is_some() {
-            return Ok(());
-        }
-        self.view.written_for(id).iter().try_for_each(|other| {
-            other.integrity.set_own_attribute(name, false);
-            self.copy_attribute(other.file.ignoring_data(), name, value)
-        })
-    }
-
-    /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
-    pub(crate) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
-        // The store does not learn of a change of the ACL.
-        self.store.capacity().set_known_reader(id, None);
-        let own = self.view.unpublished(who, id);
-        let written = self.view.written_for(own.as_ref().map_or(id, |own| own.node));
-        let Some(from) = (own.is_some() || !written.is_empty())
-            .then(|| self.view.attributes(who, id))
-            .transpose()?
-            .flatten()
-        else {
-            return Ok(());
-        };
-        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.store.has_acls());
-        let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
-        let files = written.iter().map(|other| other.file.ignoring_data());
-        for other in files.filter(|other| !Arc::ptr_eq(other, &from)) {
-            attributes::apply(&**other, &set)?;
-            has_acls.then(|| self.copy_attribute(other, KEPT_ACCESS, acl.as_deref())).transpose()?;
-        }
-        let Some(at) = own.map(|own| own.place()) else { return Ok(()) };
-        // A value that replaces the key meanwhile may have inherited the old permissions.
-        let mut changed = None;
-        while let Some(key) = self.store.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
-            self.set_permissions(key, &set, acl.as_deref())?;
-            self.store.wait_for_publication(key);
-            changed = Some(key);
-        }
-        Ok(())
-    }
-
-    /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
-    fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
-        let shared = self.store.set_attr(key, set).and_then(|()| match acl {
-            Some(acl) => self.store.set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
-            None if self.store.has_acls() => {
-                self.store.change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
-            }
-            None => Ok(()),
-        });
-        self.cache.forget_attributes(key);
-        shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

@@ -120,7 +120,7 @@ impl Fs {
         mut opened: OpenedFile,
     ) -> Result<OpenedFile> {
         if !op.flags.writes() && op.flags.truncates() && opened.attr.size > 0 {
-            let emptied = self.set_size(op.who, opened.node(), None, 0);
+            let emptied = self.attribute_editor.set_size(op.who, opened.node(), None, 0);
             emptied.inspect_err(|_| self.closer.release_handle(opened.fh.0, drop))?;
             opened.attr.size = 0;
         }

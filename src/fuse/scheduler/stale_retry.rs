@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use super::RequestScheduler;
 use super::schedule::{Finish, Plan, Run, Scheduled};
-use crate::error::{Error, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
 use crate::store::NodeId;
@@ -64,34 +62,5 @@ impl RequestScheduler {
             }
             then();
         });
-    }
-}
-
-impl Fs {
-    /// Changes an attribute of a key through an inode that may have been overwritten: on ext4 it is the key's all the same.
-    pub(crate) fn change_key(
-        &self,
-        who: Caller,
-        id: NodeId,
-        change: impl Fn(NodeId) -> Result<()>,
-    ) -> Result<()> {
-        let at = self.view.key_of(who, id);
-        let done = change(at);
-        // An overwrite that has read the attributes before this change is linked by the time this returns.
-        self.store.wait_for_publication(at);
-        // What was changed may be the old value alone.
-        if self.view.key_of(who, id) != at
-            && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
-        {
-            return Err(Error::raced());
-        }
-        // Whoever has the old inode, or is still led to it by the kernel, sees the same there.
-        if at != id
-            && done.is_ok()
-            && let Err(e) = change(id)
-        {
-            log::debug!("cannot apply a key's change to its overwritten value: {e}");
-        }
-        done
     }
 }

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use fuser::{Errno, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
 
+use super::AttributeEditor;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::permissions::{read_acl, write_acl};
 use crate::fuse::access::set_id;
@@ -35,7 +36,7 @@ use crate::fuse::node_view::subject::{KEPT_ACCESS, Subject};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, TimedAttr};
 use crate::fuse::scheduler::schedule::Plan;
-use crate::fuse::{Fs, Inode, NO_CACHE};
+use crate::fuse::{Inode, NO_CACHE};
 use crate::os::{self, SetTime, Timespec};
 use crate::store::writing::attributes;
 use crate::store::{NodeId, SetAttr};
@@ -47,7 +48,7 @@ const FORGET_WAIT: Duration = Duration::from_secs(1);
 pub(super) const UNCHANGED: SetAttr =
     SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Keep };
 
-impl Fs {
+impl AttributeEditor {
     /// SETATTR: length first, then owner, mode and times.
     pub(crate) fn setattr(
         self: &Arc<Self>,
@@ -69,26 +70,26 @@ impl Fs {
             }
             Inode::Virtual(_) => return reply.error(Errno::EPERM),
         };
-        let run = move |fs: &Arc<Fs>, _: &_| {
+        let run = move |editor: &Arc<Self>, _: &_| {
             // A time in the past may end the key's time to live: it was changed all the same.
-            let before = if set.mtime == SetTime::Keep { None } else { fs.view.attr_of(id, who).ok() };
-            size.map_or(Ok(()), |size| fs.set_size(who, id, fh, size))?;
-            fs.change_key(who, id, |id| fs.set_attributes(who, id, &set))?;
-            match (fs.view.attr_of(id, who), before) {
+            let before = if set.mtime == SetTime::Keep { None } else { editor.view.attr_of(id, who).ok() };
+            size.map_or(Ok(()), |size| editor.set_size(who, id, fh, size))?;
+            editor.change_key(who, id, |id| editor.set_attributes(who, id, &set))?;
+            match (editor.view.attr_of(id, who), before) {
                 (Err(e), Some(before)) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
                     Ok(before.at_most(NO_CACHE))
                 }
                 (found, _) => found,
             }
         };
-        let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done| {
+        let answer = move |editor: &Arc<Self>, reply: ReplyAttr, done| {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
-            fs.tickets.end_retry(who);
-            let attr = fs.view.keeping_length(id, attr, size.is_some());
-            let (key, later) = (fs.key_with_outdated_entry(id, &set), Arc::clone(fs));
-            fs.scheduler.after_forgetting_or(
+            editor.tickets.end_retry(who);
+            let attr = editor.view.keeping_length(id, attr, size.is_some());
+            let (key, later) = (editor.key_with_outdated_entry(id, &set), Arc::clone(editor));
+            editor.scheduler.after_forgetting_or(
                 FORGET_WAIT,
-                key.and_then(|key| fs.view.last_name(key)),
+                key.and_then(|key| editor.view.last_name(key)),
                 move || {
                     key.inspect(|key| later.cache.forget_attributes(*key));
                     reply.attr(&ttl, &attr);

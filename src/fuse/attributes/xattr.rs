@@ -28,17 +28,18 @@ use std::sync::Arc;
 
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
+use super::AttributeEditor;
 use super::setattr::UNCHANGED;
 use crate::control::stand_in::Attribute;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::GROUP_DIRECTORIES;
+use crate::fuse::Inode;
 use crate::fuse::access::permissions::KEPT_DEFAULT;
 use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::scheduler::schedule::Plan;
-use crate::fuse::{Fs, Inode};
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
@@ -88,7 +89,7 @@ fn parse_seconds(name: &str, value: &[u8]) -> Result<u64> {
     ttl::parse_own(value).ok_or_else(invalid)
 }
 
-impl Fs {
+impl AttributeEditor {
     /// GETXATTR, or LISTXATTR without a `name`.
     pub(crate) fn getxattr(
         self: &Arc<Self>,
@@ -98,7 +99,7 @@ impl Fs {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let answer = move |_: &Arc<Fs>, reply: ReplyXattr, value: Result<Vec<u8>>| match value {
+        let answer = move |_: &Arc<Self>, reply: ReplyXattr, value: Result<Vec<u8>>| match value {
             Ok(v) if size == 0 => reply.size(v.len() as u32),
             Ok(v) if v.len() > size as usize => reply.error(fuser::Errno::ERANGE),
             Ok(v) => reply.data(&v),
@@ -108,8 +109,8 @@ impl Fs {
             return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(unset));
         };
         let name = name.map(Box::<[u8]>::from);
-        let run = move |fs: &Arc<Fs>, _: &_| {
-            name.as_ref().map_or_else(|| fs.xattr_names(who, id), |name| fs.xattr(who, id, name))
+        let run = move |editor: &Arc<Self>, _: &_| {
+            name.as_ref().map_or_else(|| editor.xattr_names(who, id), |name| editor.xattr(who, id, name))
         };
         // The record of a directory may have to be made first.
         self.scheduler.schedule_on_node(
@@ -129,15 +130,15 @@ impl Fs {
         who: Caller,
         ino: INodeNo,
         reply: ReplyEmpty,
-        change: impl Fn(&Fs, NodeId) -> Result<()> + Send + 'static,
+        change: impl Fn(&Self, NodeId) -> Result<()> + Send + 'static,
     ) {
         let id = match self.inodes.node(ino) {
             Ok(id) => id,
             Err(e) => return reply.answer(Err(e)),
         };
-        let run = move |fs: &Arc<Fs>, _: &_| fs.change_key(who, id, |id| change(fs, id));
-        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<()>| {
-            reply.answer(done.inspect(|()| fs.tickets.end_retry(who)));
+        let run = move |editor: &Arc<Self>, _: &_| editor.change_key(who, id, |id| change(editor, id));
+        let answer = move |editor: &Arc<Self>, reply: ReplyEmpty, done: Result<()>| {
+            reply.answer(done.inspect(|()| editor.tickets.end_retry(who)));
         };
         self.scheduler.schedule_on_node(
             self,

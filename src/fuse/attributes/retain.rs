@@ -1,9 +1,9 @@
 //! The two ways to a retention: the attribute `user.fencefs.retain` of one file, and the ioctl on `by-key` for a whole prompt.
 
+use super::AttributeEditor;
 use crate::control::permission::read_only;
 use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::access::batch_caller::BatchCaller;
 use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
@@ -14,7 +14,7 @@ use crate::os::access::{READ, WRITE};
 use crate::store::NodeId;
 use crate::store::space::retention::UNTIL_XATTR;
 
-impl Fs {
+impl AttributeEditor {
     /// The seconds that a file's retention has left, if it has one.
     pub(super) fn retention(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
         let key = self.view.key_of(who, id);
@@ -38,12 +38,7 @@ impl Fs {
     }
 
     /// `FENCEFS_IOC_RETAIN` on the directory `by_key`. Returns the argument with the results.
-    pub(in crate::fuse) fn retain_batch(
-        &self,
-        who: Caller,
-        by_key: VirtualIno,
-        argument: &[u8],
-    ) -> Result<Vec<u8>> {
+    pub(crate) fn retain_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
         let batch = RetainBatch::parse(argument)?;
         // Engines make this call too often to read the table of mounts each time.
         if self.access.began_read_only() && self.access.is_read_only() {

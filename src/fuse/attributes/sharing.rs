@@ -1,0 +1,111 @@
+//! Carries a change over to the other files that count as the same one (`node_view/subject.rs`).
+
+use std::fs::File;
+use std::sync::Arc;
+
+use super::AttributeEditor;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::caller::Caller;
+use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
+use crate::os::{self, XattrMode};
+use crate::store::writing::attributes;
+use crate::store::{NodeId, SetAttr};
+
+impl AttributeEditor {
+    /// Changes an attribute of a key through an inode that may have been overwritten: on ext4 it is the key's all the same.
+    pub(super) fn change_key(
+        &self,
+        who: Caller,
+        id: NodeId,
+        change: impl Fn(NodeId) -> Result<()>,
+    ) -> Result<()> {
+        let at = self.view.key_of(who, id);
+        let done = change(at);
+        // An overwrite that has read the attributes before this change is linked by the time this returns.
+        self.store.wait_for_publication(at);
+        // What was changed may be the old value alone.
+        if self.view.key_of(who, id) != at
+            && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
+        {
+            return Err(Error::raced());
+        }
+        // Whoever has the old inode, or is still led to it by the kernel, sees the same there.
+        if at != id
+            && done.is_ok()
+            && let Err(e) = change(id)
+        {
+            log::debug!("cannot apply a key's change to its overwritten value: {e}");
+        }
+        done
+    }
+
+    /// Sets or removes an attribute of a file that is no record.
+    fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
+        match value {
+            Some(value) => self.store.write_attribute(to, (name, value), XattrMode::Set),
+            None => os::xattr_remove(to, name).map(drop),
+        }
+    }
+
+    /// Follows up a change of one attribute. A writer's change stays its own through the publication; a key's goes to its staged values.
+    pub(super) fn share_attribute(
+        &self,
+        who: Caller,
+        id: NodeId,
+        name: &str,
+        value: Option<&[u8]>,
+    ) -> Result<()> {
+        stall!("xattr.share");
+        if self.view.unpublished(who, id).is_some() {
+            return Ok(());
+        }
+        self.view.written_for(id).iter().try_for_each(|other| {
+            other.integrity.set_own_attribute(name, false);
+            self.copy_attribute(other.file.ignoring_data(), name, value)
+        })
+    }
+
+    /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
+    pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
+        // The store does not learn of a change of the ACL.
+        self.store.capacity().set_known_reader(id, None);
+        let own = self.view.unpublished(who, id);
+        let written = self.view.written_for(own.as_ref().map_or(id, |own| own.node));
+        let Some(from) = (own.is_some() || !written.is_empty())
+            .then(|| self.view.attributes(who, id))
+            .transpose()?
+            .flatten()
+        else {
+            return Ok(());
+        };
+        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.store.has_acls());
+        let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
+        let files = written.iter().map(|other| other.file.ignoring_data());
+        for other in files.filter(|other| !Arc::ptr_eq(other, &from)) {
+            attributes::apply(&**other, &set)?;
+            has_acls.then(|| self.copy_attribute(other, KEPT_ACCESS, acl.as_deref())).transpose()?;
+        }
+        let Some(at) = own.map(|own| own.place()) else { return Ok(()) };
+        // A value that replaces the key meanwhile may have inherited the old permissions.
+        let mut changed = None;
+        while let Some(key) = self.store.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
+            self.set_permissions(key, &set, acl.as_deref())?;
+            self.store.wait_for_publication(key);
+            changed = Some(key);
+        }
+        Ok(())
+    }
+
+    /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
+    fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
+        let shared = self.store.set_attr(key, set).and_then(|()| match acl {
+            Some(acl) => self.store.set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
+            None if self.store.has_acls() => {
+                self.store.change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
+            }
+            None => Ok(()),
+        });
+        self.cache.forget_attributes(key);
+        shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
+    }
+}
