@@ -56,6 +56,7 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
+use super::Inode;
 use super::access::entry::{NamedEntry, RequestName};
 use super::access::permissions::NewMode;
 use super::access::set_id;
@@ -66,6 +67,7 @@ use super::cut_off::CAPABILITY;
 use super::in_hand::{Dispatcher, InHand};
 use super::loads::RecordLender;
 use super::locked_dirs::Locked;
+use super::namespace::DirectoryEditor;
 use super::namespace::dirs::NewEntry;
 use super::namespace::readdir::Listing;
 use super::open_files::mapped_pages::Source;
@@ -77,7 +79,6 @@ use super::stand_in::About;
 use super::takeover::gate::Waiter;
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
-use super::{Fs, Inode};
 use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
 use crate::control::request_times::Operation;
 use crate::control::stand_in::Asked;
@@ -131,8 +132,16 @@ impl InHand<'_> {
         let backlog = matches!(what, NewEntry::Directory)
             .then(|| self.store.backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
         let plan = self.scheduler.plan_names(locked, &[&at]);
-        let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &at, &what, mode);
-        self.scheduler.schedule_locked(self, locked, backlog.flatten(), plan, reply, run, send);
+        let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make(locked.who, &at, &what, mode);
+        self.scheduler.schedule_locked(
+            &self.directory_editor,
+            locked,
+            backlog.flatten(),
+            plan,
+            reply,
+            run,
+            send,
+        );
     }
 
     /// UNLINK or RMDIR.
@@ -141,20 +150,13 @@ impl InHand<'_> {
         req: &Request,
         name: RequestName,
         reply: ReplyEmpty,
-        run: fn(&Fs, Caller, &RequestName) -> Result<()>,
+        remove: impl Fn(&DirectoryEditor, Caller, &RequestName) -> Result<()> + Send + 'static,
     ) {
         let locked = self.locker(req, [name.parent; 2]);
         self.cache.note_missing(self.inodes.node_or_nowhere(name.parent), &name.name);
         let plan = Plan { work: Work::Free, ..self.scheduler.plan_names(locked, &[&name]) };
-        self.scheduler.schedule_locked(
-            self,
-            locked,
-            None,
-            plan,
-            reply,
-            move |fs, _| run(fs, locked.who, &name),
-            send,
-        );
+        let run = move |editor: &Arc<DirectoryEditor>, _: &_| remove(editor, locked.who, &name);
+        self.scheduler.schedule_locked(&self.directory_editor, locked, None, plan, reply, run, send);
     }
 }
 
@@ -298,16 +300,17 @@ impl Filesystem for Dispatcher {
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Unlink, parent);
         screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
-        fs.remove_entry(req, RequestName::new(parent, name), reply, |fs, who, name| {
-            fs.supersede_refused_put(who, name)?;
-            fs.unlink(who, name)
+        let later = Arc::clone(&fs);
+        fs.remove_entry(req, RequestName::new(parent, name), reply, move |editor, who, name| {
+            later.supersede_refused_put(who, name)?;
+            editor.unlink(who, name)
         });
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Rmdir, parent);
         screen!(fs, req, reply, Asked::Rmdir, About::Name(&RequestName::new(parent, name)));
-        fs.remove_entry(req, RequestName::new(parent, name), reply, Fs::rmdir);
+        fs.remove_entry(req, RequestName::new(parent, name), reply, DirectoryEditor::rmdir);
     }
 
     fn symlink(
@@ -349,16 +352,15 @@ impl Filesystem for Dispatcher {
         let mut plan = fs.scheduler.plan_names(locked, &[&old, &new]);
         let deferred =
             if is_exchange { None } else { fs.publisher.take_renamed(&mut plan.after, locked.who, from) };
-        let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
-        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Vec<_>>| match done {
+        let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.rename(locked.who, &old, &new, flags);
+        let answer = move |editor: &Arc<DirectoryEditor>, reply: ReplyEmpty, done: Result<_>| match done {
             Ok(moved) => {
                 reply.ok();
-                moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
-                deferred.iter().for_each(|writing| fs.publisher.end_deferral(writing));
+                editor.end_rename(moved, deferred.as_deref());
             }
             Err(e) => reply.error(errno(&e)),
         };
-        fs.scheduler.schedule_locked(&fs, locked, backlog, plan, reply, run, answer);
+        fs.scheduler.schedule_locked(&fs.directory_editor, locked, backlog, plan, reply, run, answer);
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
@@ -367,7 +369,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
         let (locked, new) = (fs.locker(req, [newparent; 2]), RequestName::new(newparent, newname));
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
-        fs.link(locked, ino, new, reply);
+        fs.directory_editor.link(locked, ino, new, reply);
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
@@ -687,7 +689,9 @@ impl Filesystem for Dispatcher {
                     editor.retain_batch(who, v, &argument)
                 });
             }
-            Inode::Node(_) if cmd == link_ioctl::LINK => fs.link_batch(fs.caller(req), fh, in_data, reply),
+            Inode::Node(_) if cmd == link_ioctl::LINK => {
+                fs.directory_editor.link_batch(fs.caller(req), fh, in_data, reply)
+            }
             Inode::Node(_) if cmd == CONNECT => fs.lender.connect(fs.caller(req), ino, reply),
             Inode::Node(_) if cmd == BORROW => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());

@@ -59,6 +59,7 @@ use kernel_cache::KernelCache;
 use loads::RecordLender;
 use locked_dirs::LockedDirs;
 use lookup_counts::LookupCounter;
+use namespace::DirectoryEditor;
 use node_view::NodeView;
 use open_files::pending_write::Writes;
 use open_files::retried_lookups::Retries;
@@ -113,6 +114,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    directory_editor: Arc<DirectoryEditor>,
     attribute_editor: Arc<AttributeEditor>,
     lender: Arc<RecordLender>,
     revoker: Arc<DescriptorRevoker>,
@@ -143,7 +145,8 @@ tables!(Fs {
     added_loops, stand_in, backings, lender, revoker, virtual_files, scheduler, tickets, publisher, held,
     gate, opens, workers, cache, inodes, store
 } except {
-    attribute_editor, closer, io, access, view, lookups, locked, retries, writes, settings, removals
+    directory_editor, attribute_editor, closer, io, access, view, lookups, locked, retries, writes, settings,
+    removals
 });
 
 impl Scheduled for Fs {

@@ -23,6 +23,7 @@ use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events}
 use super::loads::RecordLender;
 use super::locked_dirs::LockedDirs;
 use super::lookup_counts::LookupCounter;
+use super::namespace::DirectoryEditor;
 use super::node_view::NodeView;
 use super::open_files::pending_write::Writes;
 use super::open_files::retried_lookups::Retries;
@@ -246,6 +247,9 @@ impl Fs {
             &scheduler,
             &virtual_files,
         );
+        let directory_editor = DirectoryEditor::new(
+            &store, &inodes, &cache, &workers, &opens, &writes, &view, &access, &publisher, &scheduler,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
@@ -256,6 +260,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            directory_editor,
             attribute_editor,
             lender,
             revoker,

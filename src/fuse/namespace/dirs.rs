@@ -17,8 +17,8 @@
 
 use std::sync::Arc;
 
+use super::DirectoryEditor;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::access::entry::{NamedEntry, RequestName};
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
@@ -38,7 +38,7 @@ pub(crate) enum NewEntry {
     Symlink(Box<[u8]>),
 }
 
-impl Fs {
+impl DirectoryEditor {
     /// MKDIR, MKNOD or SYMLINK. The new entry is counted as referred to.
     pub(crate) fn make(
         &self,

@@ -1,7 +1,74 @@
-//! Names: look-ups, listings, renames, attributes, and who may use what they lead to.
+//! `DirectoryEditor` makes, links, renames and removes the entries of directories.
+//! It owns no state.
+//! It may call the rooms `RequestScheduler`, `ValuePublisher`, `AccessControl` and `NodeView`.
 
 pub(super) mod dirs;
 mod find;
+mod link;
+mod link_batch;
 mod lookup;
 pub(super) mod readdir;
 mod rename;
+
+use std::sync::Arc;
+
+use crate::fuse::access::AccessControl;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::scheduler::schedule::Scheduled;
+use crate::store::Store;
+use crate::workers::Workers;
+
+/// Serves the requests that change names, except CREATE.
+pub(super) struct DirectoryEditor {
+    scheduler: Arc<RequestScheduler>,
+    publisher: Arc<ValuePublisher>,
+    access: Arc<AccessControl>,
+    view: Arc<NodeView>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+impl Scheduled for DirectoryEditor {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}
+
+impl DirectoryEditor {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        writes: &Arc<Writes>,
+        view: &Arc<NodeView>,
+        access: &Arc<AccessControl>,
+        publisher: &Arc<ValuePublisher>,
+        scheduler: &Arc<RequestScheduler>,
+    ) -> Arc<Self> {
+        Arc::new(DirectoryEditor {
+            scheduler: Arc::clone(scheduler),
+            publisher: Arc::clone(publisher),
+            access: Arc::clone(access),
+            view: Arc::clone(view),
+            writes: Arc::clone(writes),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+}

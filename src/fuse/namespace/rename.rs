@@ -45,8 +45,10 @@ use std::sync::Arc;
 
 use fuser::RenameFlags;
 
+use super::DirectoryEditor;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
@@ -54,7 +56,6 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Visibility};
 use crate::fuse::writes::state::{Event, Write};
-use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
 /// A rename of one name to another.
@@ -65,7 +66,7 @@ struct Move<'a> {
     how: RenameHow,
 }
 
-impl Fs {
+impl DirectoryEditor {
     /// RENAME. A value that the caller's process is still writing, or was handed, is published under its new name. Returns the entries
     /// that the kernel must forget once it has moved them.
     pub(crate) fn rename(
@@ -94,6 +95,12 @@ impl Fs {
         Ok(moved
             .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.clone(), then: None })
             .collect())
+    }
+
+    /// Follows the answer to a RENAME. The kernel forgets the `moved` entries, and a `deferred` value gets its last close.
+    pub(crate) fn end_rename(&self, moved: Vec<Invalidation>, deferred: Option<&PendingWrite>) {
+        moved.into_iter().for_each(|entry| self.cache.invalidate(entry));
+        deferred.inspect(|writing| self.publisher.end_deferral(writing));
     }
 
     fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {

@@ -4,7 +4,6 @@ mod activity;
 pub(super) mod batch;
 mod create;
 mod handles;
-mod link_batch;
 pub(super) mod mapped_pages;
 mod open;
 pub(super) mod opened;

@@ -214,6 +214,6 @@ fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
         .request_retry(Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER }, crate::store::NOWHERE);
     misses(&fs, b"another");
     let made = half_written(&fs);
-    fs.unlink(MAKER, &key()).unwrap();
+    fs.directory_editor.unlink(MAKER, &key()).unwrap();
     assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
 }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use fuser::{FileHandle, INodeNo, ReplyIoctl};
 
-use super::pending_write::PendingWrite;
+use super::DirectoryEditor;
 use crate::at_once::may_wait;
 use crate::control::link_ioctl::{Link, LinkBatch};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::{EntryName, rules};
@@ -41,9 +41,9 @@ fn not_own() -> Error {
     Error::new(Kind::NotPermitted, "it is no unnamed file that this process has made in this directory")
 }
 
-impl Fs {
+impl DirectoryEditor {
     /// `FENCEFS_IOC_LINK` on the open file `fh`.
-    pub(in crate::fuse) fn link_batch(
+    pub(crate) fn link_batch(
         self: &Arc<Self>,
         who: Caller,
         fh: FileHandle,
@@ -55,20 +55,24 @@ impl Fs {
             Err(e) => return reply.answer(Err(e)),
         };
         let own = Arc::clone(&call);
-        let run = move |fs: &Arc<Fs>, _: &_| may_wait().and_then(|()| fs.link_rest(&own));
+        let run = move |editor: &Arc<Self>, _: &_| may_wait().and_then(|()| editor.link_rest(&own));
         let plan = Plan { work: Work::Change, waits: true, ..Plan::READ };
-        self.scheduler.schedule(self, plan, reply, run, move |fs, reply: ReplyIoctl, done| {
+        self.scheduler.schedule(self, plan, reply, run, move |editor, reply: ReplyIoctl, done| {
             let (mut errors, links) = (call.errors.lock(), &call.batch.links);
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
             let has_value =
-                |name| fs.store.child(call.dir, name).is_some_and(|id| !fs.store.is_directory(id));
+                |name| editor.store.child(call.dir, name).is_some_and(|id| !editor.store.is_directory(id));
             let names = links.iter().zip(errors.iter());
             let names = names
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
             let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
             let answer = call.batch.answer(&errors);
-            fs.cache.after_catching_up(&call.through.home, names, Box::new(move || reply.answer(Ok(answer))));
+            editor.cache.after_catching_up(
+                &call.through.home,
+                names,
+                Box::new(move || reply.answer(Ok(answer))),
+            );
         });
     }
 
@@ -104,11 +108,11 @@ impl Fs {
     /// Has other threads prepare the links from `first` on, so that their waits for the disk overlap.
     fn prepare_links(self: &Arc<Self>, call: &Arc<Linking>, first: usize) {
         for place in first..call.batch.links.len() {
-            let fs = Arc::clone(self);
+            let editor = Arc::clone(self);
             let call = Arc::downgrade(call);
             // The link itself meets and reports any error.
             self.workers.run(move || {
-                drop(call.upgrade().map(|call| fs.prepare_link(&call, &call.batch.links[place])))
+                drop(call.upgrade().map(|call| editor.prepare_link(&call, &call.batch.links[place])))
             });
         }
     }
