@@ -69,11 +69,12 @@ use super::loads::RecordLender;
 use super::locked_dirs::Locked;
 use super::namespace::DirectoryEditor;
 use super::namespace::dirs::NewEntry;
-use super::namespace::readdir::Listing;
 use super::open_files::mapped_pages::Source;
 use super::open_files::request::{Position, WriteRequest};
 use super::publisher::ValuePublisher;
 use super::reply::{Answer, TimedAttr, errno};
+use super::resolver::NameResolver;
+use super::resolver::readdir::Listing;
 use super::scheduler::schedule::{Plan, send};
 use super::stand_in::About;
 use super::takeover::gate::Waiter;
@@ -203,7 +204,7 @@ impl Filesystem for Dispatcher {
         let who = fs.sender(req);
         let request = RequestName::new(parent, name);
         fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, move |fs, reply| {
-            fs.scheduler.wait_unlocked(&fs, who.tid, Some(parent), move |fs| fs.lookup(who, request, reply));
+            fs.resolver.lookup(who, request, reply);
         });
     }
 
@@ -220,10 +221,10 @@ impl Filesystem for Dispatcher {
         let who = fs.caller_at(req, Call::Inspect, ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
             screen!(fs, req, reply, Asked::Getattr, About::Inode(ino));
-            return reply.answer(fs.attr_of_inherited(who, ino));
+            return reply.answer(fs.resolver.attr_of_inherited(who, ino));
         }
         fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |fs, reply| {
-            fs.scheduler.wait_unlocked(&fs, who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
+            fs.resolver.getattr(who, ino, fh, reply);
         });
     }
 
@@ -258,7 +259,8 @@ impl Filesystem for Dispatcher {
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readlink, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
-        fs.scheduler.schedule(&fs, Plan::READ, reply, move |fs, _| fs.readlink(who, ino), send);
+        let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.readlink(who, ino);
+        fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
     }
 
     fn mknod(
@@ -395,7 +397,8 @@ impl Filesystem for Dispatcher {
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
-        fs.scheduler.schedule(&fs, Plan::READ, reply, move |fs, _| fs.root_may(who, ino, mask), send);
+        let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.root_may(who, ino, mask);
+        fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
     }
 
     fn create(
@@ -562,7 +565,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Readdir, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
-        fs.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
+        fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
     }
 
     fn readdirplus(
@@ -576,7 +579,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin(Operation::Readdir, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
-        fs.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
+        fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
@@ -681,7 +684,9 @@ impl Filesystem for Dispatcher {
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.scheduler.on_pool(&fs, Work::Lookup, reply, move |fs| fs.find_batch(who, v, &argument));
+                fs.scheduler.on_pool(&fs.resolver, Work::Lookup, reply, move |resolver| {
+                    resolver.find_batch(who, v, &argument)
+                });
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());

@@ -30,6 +30,7 @@ mod passthrough;
 mod publisher;
 mod read_window;
 mod reply;
+mod resolver;
 mod scheduler;
 mod stand_in;
 mod takeover;
@@ -65,6 +66,7 @@ use open_files::pending_write::Writes;
 use open_files::retried_lookups::Retries;
 use open_files::table::OpenFileTable;
 use publisher::ValuePublisher;
+use resolver::NameResolver;
 use scheduler::RequestScheduler;
 use scheduler::schedule::Scheduled;
 use takeover::backings::Backings;
@@ -114,6 +116,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    resolver: Arc<NameResolver>,
     directory_editor: Arc<DirectoryEditor>,
     attribute_editor: Arc<AttributeEditor>,
     lender: Arc<RecordLender>,
@@ -145,8 +148,8 @@ tables!(Fs {
     added_loops, stand_in, backings, lender, revoker, virtual_files, scheduler, tickets, publisher, held,
     gate, opens, workers, cache, inodes, store
 } except {
-    directory_editor, attribute_editor, closer, io, access, view, lookups, locked, retries, writes, settings,
-    removals
+    resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, locked, retries, writes,
+    settings, removals
 });
 
 impl Scheduled for Fs {

@@ -30,6 +30,7 @@ use super::open_files::retried_lookups::Retries;
 use super::open_files::table::OpenFileTable;
 use super::publisher::ValuePublisher;
 use super::reply::report_errors_to;
+use super::resolver::NameResolver;
 use super::scheduler::RequestScheduler;
 use super::takeover::backings::Backings;
 use super::takeover::gate::Gate;
@@ -250,6 +251,23 @@ impl Fs {
         let directory_editor = DirectoryEditor::new(
             &store, &inodes, &cache, &workers, &opens, &writes, &view, &access, &publisher, &scheduler,
         );
+        let resolver = NameResolver::new(
+            &store,
+            &inodes,
+            &cache,
+            &workers,
+            &opens,
+            &writes,
+            &retries,
+            &lookups,
+            &view,
+            &access,
+            &tickets,
+            &scheduler,
+            &virtual_files,
+            &revoker,
+            &lender,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
@@ -260,6 +278,7 @@ impl Fs {
             has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            resolver,
             directory_editor,
             attribute_editor,
             lender,

@@ -3,11 +3,8 @@
 //! It may call the rooms `RequestScheduler`, `ValuePublisher`, `AccessControl` and `NodeView`.
 
 pub(super) mod dirs;
-mod find;
 mod link;
 mod link_batch;
-mod lookup;
-pub(super) mod readdir;
 mod rename;
 
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{AccessFlags, FileAttr, FileType, INodeNo};
+use fuser::{FileAttr, FileType};
 
 use super::NodeView;
 use crate::error::{Error, Kind, Result};
@@ -15,7 +15,7 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::reply::{TimedAttr, kind_of, plain};
 use crate::fuse::writes::state::Write;
-use crate::fuse::{CLOCK_TICK, Fs, Inode, NO_CACHE};
+use crate::fuse::{CLOCK_TICK, NO_CACHE};
 use crate::key::RecordKind;
 use crate::os::kernel::Feature;
 use crate::os::{self, Attr};
@@ -190,17 +190,5 @@ impl NodeView {
             self.inodes.note_directory(id);
         }
         Ok(found)
-    }
-}
-
-impl Fs {
-    /// What access(2) asks for root, who may do anything but run a file that nobody may run.
-    pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
-        let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
-        let attr = self.view.attr_of(id, who)?.attr;
-        if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
-            return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));
-        }
-        Ok(())
     }
 }

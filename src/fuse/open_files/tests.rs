@@ -52,7 +52,7 @@ fn open_inode(fs: &Arc<Fs>, who: Caller, id: NodeId, flags: i32) -> Result<Opene
 /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
 fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
     for _ in 0..2 {
-        let found = repeat(|| fs.resolve_retry(READER, fs.inodes.top(), b"key"))?;
+        let found = repeat(|| fs.resolver.resolve_retry(READER, fs.inodes.top(), b"key"))?;
         assert!(!found.is_absent(), "a key that is always there was not found");
         looked(fs);
         let Inode::Node(id) = fs.inodes.inode(found.attr.ino) else { panic!("a value is no virtual file") };
@@ -136,7 +136,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
     let overwrite = || {
         fs.tickets.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
-        fs.resolve_retry(writer, fs.inodes.top(), b"key").unwrap();
+        fs.resolver.resolve_retry(writer, fs.inodes.top(), b"key").unwrap();
         open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
     };
     assert_eq!(overwrite(), Some(libc::EBUSY));
@@ -177,7 +177,7 @@ fn refusal(fs: &Arc<Fs>, made: &OpenInode, flags: i32) -> Option<Kind> {
 }
 
 fn misses(fs: &Arc<Fs>, name: &[u8]) {
-    assert!(fs.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
+    assert!(fs.resolver.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! The ioctl on `by-key` that finds keys without counting hits or misses. A look-up cannot serve a client that only wants to touch
 //! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
 
+use super::NameResolver;
 use crate::control::find_ioctl::FindBatch;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::access::batch_caller::BatchCaller;
 use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
@@ -11,14 +11,9 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::scheduler::schedule::repeat;
 use crate::os::access::READ;
 
-impl Fs {
+impl NameResolver {
     /// `FENCEFS_IOC_FIND` on the directory `by_key`. Returns the argument with the results.
-    pub(in crate::fuse) fn find_batch(
-        &self,
-        who: Caller,
-        by_key: VirtualIno,
-        argument: &[u8],
-    ) -> Result<Vec<u8>> {
+    pub(crate) fn find_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
         let batch = FindBatch::parse(argument)?;
         let tenant = self.access.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
         let caller = BatchCaller::new(who, tenant);

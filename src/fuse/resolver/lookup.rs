@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
+use fuser::{AccessFlags, FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
 
+use super::NameResolver;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
@@ -17,15 +18,21 @@ use crate::fuse::scheduler::schedule::{Plan, send};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::ticket::Call;
 use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{CACHE_TTL, Fs, Inode, NO_CACHE};
+use crate::fuse::{CACHE_TTL, Inode, NO_CACHE};
 use crate::key::RecordKind;
 use crate::os::access::SEARCH;
 use crate::os::kernel::Feature;
 use crate::store::{NOWHERE, NodeId};
 
-impl Fs {
+impl NameResolver {
     /// LOOKUP.
     pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
+        self.scheduler.wait_unlocked(self, who.tid, Some(request.parent), move |resolver| {
+            resolver.lookup_now(who, request, reply)
+        });
+    }
+
+    fn lookup_now(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
         let RequestName { parent, name } = request;
         match self.inodes.inode(parent) {
             Inode::Node(dir) if self.inodes.reserves(dir, &name) => {
@@ -58,34 +65,34 @@ impl Fs {
     fn lookup_in(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
         let mut unseen = self.writes.creating(at.dir, &*at.name);
         unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == Visibility::Hidden);
-        let look = move |fs: &Arc<Fs>| {
-            let plan = Plan { after: fs.scheduler.closing_at(at.dir, Some(&at.name)), ..Plan::READ };
-            let run = move |fs: &Arc<Fs>, _: &_| {
-                let found = fs.resolve_retry(who, at.dir, &at.name)?;
+        let look = move |resolver: &Arc<Self>| {
+            let plan = Plan { after: resolver.scheduler.closing_at(at.dir, Some(&at.name)), ..Plan::READ };
+            let run = move |resolver: &Arc<Self>, _: &_| {
+                let found = resolver.resolve_retry(who, at.dir, &at.name)?;
                 if found.is_absent() {
-                    fs.cache.note_missing(at.dir, &at.name);
+                    resolver.cache.note_missing(at.dir, &at.name);
                 }
-                let may_cache = !found.is_absent() || fs.store.note_missing(who.tid, at.dir, &at.name);
+                let may_cache = !found.is_absent() || resolver.store.note_missing(who.tid, at.dir, &at.name);
                 Ok(found.at_most(if may_cache { ttl } else { NO_CACHE }))
             };
-            fs.scheduler.schedule(fs, plan, reply, run, send);
+            resolver.scheduler.schedule(resolver, plan, reply, run, send);
         };
         if unseen.is_empty() {
             return look(self);
         }
         // A caller that does not find a new file may have been started to read it, or may be unlinking it.
-        let fs = Arc::clone(self);
+        let resolver = Arc::clone(self);
         self.workers.run_waiting(move || {
             for writing in unseen {
                 writing.check_arguments(who);
                 writing.check_unlink(who);
             }
-            look(&fs);
+            look(&resolver);
         });
     }
 
     /// What a thread finds under a name. A node is counted as referred to.
-    pub(crate) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
+    pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
         self.inodes.adopt_name(dir, name);
         let creating = self.writes.creating(dir, name);
         let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
@@ -95,7 +102,7 @@ impl Fs {
             None => {}
         }
         // While the name is being created, the next close may change what it leads to.
-        let ttl = if creating.is_empty() && self.stand_in.is_none() { CACHE_TTL } else { NO_CACHE };
+        let ttl = if creating.is_empty() && !self.is_stand_in { CACHE_TTL } else { NO_CACHE };
         let mut child = self.store.child(dir, name);
         while let Some(id) = child.filter(|id| !self.store.has_expired(*id)) {
             match self.view.entry_of(who, id) {
@@ -190,21 +197,26 @@ impl Fs {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
+        self.scheduler
+            .wait_unlocked(self, who.tid, None, move |resolver| resolver.getattr_now(who, ino, fh, reply));
+    }
+
+    fn getattr_now(self: &Arc<Self>, who: Caller, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
             Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v)),
         };
-        let run = move |fs: &Arc<Fs>, _: &_| {
+        let run = move |resolver: &Arc<Self>, _: &_| {
             // lseek and read name their descriptor, which tells the new value from the old one on a shared inode. They
             // need only the length. fstat names no descriptor.
-            let handle = fh.and_then(|fh| fs.opens.handle(fh.0));
+            let handle = fh.and_then(|fh| resolver.opens.handle(fh.0));
             let written =
                 handle.as_ref().and_then(|h| h.writing.as_ref().filter(|w| h.replaces() || w.is_staged()));
             // Before Linux 6.6, each read of a file that is being written comes with this request.
             let behind = || handle.as_ref()?.write().filter(|writing| writing.file.is_behind());
             match written.or_else(behind) {
-                Some(writing) => fs.view.written_length(id, writing),
-                None => fs.view.attr_of(id, who),
+                Some(writing) => resolver.view.written_length(id, writing),
+                None => resolver.view.attr_of(id, who),
             }
         };
         let after = match fh {
@@ -217,8 +229,8 @@ impl Fs {
             Plan { after, ..Plan::READ },
             reply,
             run,
-            move |fs, reply: ReplyAttr, got| {
-                reply.answer(got.map_err(|e| fs.tickets.overtaken(who, id, e)));
+            move |resolver, reply: ReplyAttr, got| {
+                reply.answer(got.map_err(|e| resolver.tickets.overtaken(who, id, e)));
             },
         );
     }
@@ -231,5 +243,15 @@ impl Fs {
             Some(Err(e)) if e.is_of_disk() => Err(e),
             _ => Err(self.tickets.request_retry(who, NOWHERE)),
         }
+    }
+
+    /// What access(2) asks for root, who may do anything but run a file that nobody may run.
+    pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
+        let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
+        let attr = self.view.attr_of(id, who)?.attr;
+        if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
+            return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));
+        }
+        Ok(())
     }
 }

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
+use super::NameResolver;
 use crate::error::Result;
 use crate::fuse::access::by_key::listed_name;
 use crate::fuse::caller::Caller;
@@ -27,7 +28,7 @@ use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::fuse::reply::{TimedAttr, errno, kind_of, negative};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::state::Event;
-use crate::fuse::{Fs, Inode, NO_CACHE};
+use crate::fuse::{Inode, NO_CACHE};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
 use crate::workers::pool::Work;
@@ -87,24 +88,24 @@ struct EarlyEntry {
     name: Box<[u8]>,
 }
 
-impl Fs {
+impl NameResolver {
     /// READDIR and READDIRPLUS, once the last closes that may be on their way in the directory have ended.
     pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
         let dir = self.inodes.node(ino).ok();
         self.scheduler.once_closed(
             self,
             dir.map(|dir| self.scheduler.closing_at(dir, None)).unwrap_or_default(),
-            move |fs| {
+            move |resolver| {
                 // A lookup may wait for the disk, and a start or the listing of a new file for the kernel.
                 // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
                 let is_slow = matches!(reply, Listing::Plus(_))
                     || offset == 0
-                    || fs.store.has_expiry()
-                    || matches!(fs.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
-                    || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
-                let lister = Arc::clone(fs);
+                    || resolver.store.has_expiry()
+                    || matches!(resolver.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
+                    || dir.is_some_and(|dir| !resolver.writes.creating(dir, None).is_empty());
+                let lister = Arc::clone(resolver);
                 let list = move || lister.answer_listing(who, ino, offset, reply);
-                if is_slow { fs.workers.run_as(Work::Lookup, list) } else { list() }
+                if is_slow { resolver.workers.run_as(Work::Lookup, list) } else { list() }
             },
         );
     }

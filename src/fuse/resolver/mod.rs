@@ -1,0 +1,93 @@
+//! `NameResolver` tells the kernel what stands under a name: in look-ups, listings and GETATTR.
+//! It owns no state.
+//! It may call the rooms `RecordLender`, `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`,
+//! `RetryTickets`, `AccessControl`, `NodeView` and `LookupCounter`.
+
+mod find;
+mod lookup;
+pub(super) mod readdir;
+
+use std::sync::Arc;
+
+use crate::fuse::access::AccessControl;
+use crate::fuse::cut_off::DescriptorRevoker;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::loads::RecordLender;
+use crate::fuse::lookup_counts::LookupCounter;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::scheduler::schedule::Scheduled;
+use crate::fuse::tickets::RetryTickets;
+use crate::fuse::virtual_files::VirtualFiles;
+use crate::store::Store;
+use crate::workers::Workers;
+
+/// Serves the requests of a path walk, and listings.
+pub(super) struct NameResolver {
+    is_stand_in: bool,
+    lender: Arc<RecordLender>,
+    revoker: Arc<DescriptorRevoker>,
+    virtual_files: Arc<VirtualFiles>,
+    scheduler: Arc<RequestScheduler>,
+    tickets: Arc<RetryTickets>,
+    access: Arc<AccessControl>,
+    view: Arc<NodeView>,
+    lookups: Arc<LookupCounter>,
+    retries: Arc<Retries>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+impl Scheduled for NameResolver {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}
+
+impl NameResolver {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        writes: &Arc<Writes>,
+        retries: &Arc<Retries>,
+        lookups: &Arc<LookupCounter>,
+        view: &Arc<NodeView>,
+        access: &Arc<AccessControl>,
+        tickets: &Arc<RetryTickets>,
+        scheduler: &Arc<RequestScheduler>,
+        virtual_files: &Arc<VirtualFiles>,
+        revoker: &Arc<DescriptorRevoker>,
+        lender: &Arc<RecordLender>,
+    ) -> Arc<Self> {
+        Arc::new(NameResolver {
+            is_stand_in: store.is_stand_in(),
+            lender: Arc::clone(lender),
+            revoker: Arc::clone(revoker),
+            virtual_files: Arc::clone(virtual_files),
+            scheduler: Arc::clone(scheduler),
+            tickets: Arc::clone(tickets),
+            access: Arc::clone(access),
+            view: Arc::clone(view),
+            lookups: Arc::clone(lookups),
+            retries: Arc::clone(retries),
+            writes: Arc::clone(writes),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+}
