@@ -377,17 +377,18 @@ impl Filesystem for Dispatcher {
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let fs = self.begin(Operation::Open, ino);
         screen!(fs, req, reply, Asked::Open, About::Inode(ino));
-        let (flags, later) = (Flags(flags.0), Arc::clone(&fs));
+        let flags = Flags(flags.0);
+        let opener = Arc::clone(&fs.opener);
         let who = fs.caller_at(req, Call::Open(flags), ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
-            return fs.refuse_open(who, NOWHERE, fs.tickets.request_retry(who, NOWHERE), reply);
+            return fs.opener.refuse_open(who, NOWHERE, fs.tickets.request_retry(who, NOWHERE), reply);
         }
         if who.arrival != Arrival::First {
             // What it comes back for is this daemon's.
-            return fs.open(who, ino, flags, reply);
+            return fs.opener.open(who, ino, flags, reply);
         }
         fs.gate.pass(who, Waiter::Open, reply, ReplyOpen::error, move |reply| {
-            later.open(who, ino, flags, reply)
+            opener.open(who, ino, flags, reply)
         });
     }
 
@@ -418,16 +419,15 @@ impl Filesystem for Dispatcher {
         // The kernel leaves these flags out of an OPEN.
         let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
         let locked = Locked { call, ..fs.creator(req, parent, owner) };
-        let opener = Caller { call, ..locked.who };
-        let screened =
-            fs.screen(opener, Asked::Create, About::NewName(&name, File), reply, ReplyCreate::error);
+        let who = Caller { call, ..locked.who };
+        let screened = fs.screen(who, Asked::Create, About::NewName(&name, File), reply, ReplyCreate::error);
         let Some(reply) = screened else { return };
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         fs.note_new_name(locked.who, &name, how);
         fs.note_created(locked.who, &name);
         fs.store.note_value_created(locked.who.tid);
-        let later = Arc::clone(&fs);
-        let create = move |reply| later.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
+        let opener = Arc::clone(&fs.opener);
+        let create = move |reply| opener.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
         fs.scheduler.create_behind_gate(locked, reply, create);
     }
 
@@ -444,10 +444,11 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Create, parent);
         screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
-        let (later, locked) = (Arc::clone(&fs), fs.creator(req, parent, owner));
+        let opener = Arc::clone(&fs.opener);
+        let locked = fs.creator(req, parent, owner);
         fs.store.note_value_created(locked.who.tid);
         fs.gate.pass(locked.who, Waiter::Open, reply, ReplyCreate::error, move |reply| {
-            later.tmpfile(locked, NewMode { mode, umask }, Flags(flags), reply)
+            opener.tmpfile(locked, NewMode { mode, umask }, Flags(flags), reply)
         });
     }
 

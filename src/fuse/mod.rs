@@ -26,6 +26,7 @@ mod mount;
 mod namespace;
 mod node_view;
 mod open_files;
+mod opener;
 mod passthrough;
 mod publisher;
 mod read_window;
@@ -40,8 +41,8 @@ mod tickets;
 mod virtual_files;
 mod writes;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::config::MountSettings;
@@ -65,11 +66,11 @@ use node_view::NodeView;
 use open_files::pending_write::Writes;
 use open_files::retried_lookups::Retries;
 use open_files::table::OpenFileTable;
+use opener::FileOpener;
 use publisher::ValuePublisher;
 use resolver::NameResolver;
 use scheduler::RequestScheduler;
 use scheduler::schedule::Scheduled;
-use takeover::backings::Backings;
 use takeover::gate::Gate;
 use takeover::held::HeldRequests;
 use tickets::RetryTickets;
@@ -105,17 +106,10 @@ struct Fs {
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
     /// Set in a stand-in.
     stand_in: Option<stand_in::StandIn>,
-    /// Set if another daemon may take the connection over.
-    backings: OnceLock<Arc<Backings>>,
-    /// `--direct-io native`.
-    has_native_direct_io: AtomicBool,
-    /// `--uncached-writes`.
-    has_uncached_writes: AtomicBool,
-    /// An on-access scanner has opened a file that was being written.
-    has_scanner: AtomicBool,
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    opener: Arc<FileOpener>,
     resolver: Arc<NameResolver>,
     directory_editor: Arc<DirectoryEditor>,
     attribute_editor: Arc<AttributeEditor>,
@@ -145,8 +139,8 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, stand_in, backings, lender, revoker, virtual_files, scheduler, tickets, publisher, held,
-    gate, opens, workers, cache, inodes, store
+    added_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher, held, gate,
+    opens, workers, cache, inodes, store
 } except {
     resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, locked, retries, writes,
     settings, removals

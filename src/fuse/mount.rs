@@ -28,6 +28,7 @@ use super::node_view::NodeView;
 use super::open_files::pending_write::Writes;
 use super::open_files::retried_lookups::Retries;
 use super::open_files::table::OpenFileTable;
+use super::opener::FileOpener;
 use super::publisher::ValuePublisher;
 use super::reply::report_errors_to;
 use super::resolver::NameResolver;
@@ -268,16 +269,32 @@ impl Fs {
             &revoker,
             &lender,
         );
+        let opener = FileOpener::new(
+            &store,
+            &inodes,
+            &cache,
+            &workers,
+            &opens,
+            &writes,
+            &gate,
+            &retries,
+            &lookups,
+            &view,
+            &access,
+            &publisher,
+            &tickets,
+            &scheduler,
+            &closer,
+            &virtual_files,
+            &attribute_editor,
+        );
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
             stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
-            backings: Default::default(),
-            has_native_direct_io: AtomicBool::new(false),
-            has_uncached_writes: AtomicBool::new(false),
-            has_scanner: AtomicBool::new(false),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            opener,
             resolver,
             directory_editor,
             attribute_editor,
@@ -311,12 +328,12 @@ impl Fs {
 impl Mount {
     /// Chooses the rules for writers with O_DIRECT. Called before [`Mount::run`].
     pub(crate) fn set_direct_io(&self, rules: DirectIo) {
-        self.fs.has_native_direct_io.store(rules == DirectIo::Native, Ordering::Relaxed);
+        self.fs.opener.set_direct_io(rules);
     }
 
     /// Sets `--uncached-writes`. Called before [`Mount::run`].
     pub(crate) fn set_uncached_writes(&self, is_uncached: bool) {
-        self.fs.has_uncached_writes.store(is_uncached, Ordering::Relaxed);
+        self.fs.opener.set_uncached_writes(is_uncached);
     }
 
     /// Sets `--defer-temp-files`. Called before [`Mount::run`].
@@ -430,7 +447,7 @@ impl Mount {
         let device = Arc::new(mount.session.as_fd().try_clone_to_owned().map_err(failed)?);
         if let Some(notes) = notes {
             let backings = Backings::open(&notes, was_served, &device)?;
-            mount.fs.backings.get_or_init(|| Arc::new(backings));
+            mount.fs.opener.set_backings(backings);
         }
         mount.probe_passthrough()?;
         if !mount.fs.opens.is_passthrough() {
@@ -466,7 +483,7 @@ impl Mount {
         }
         let tried = if self.fs.opens.is_passthrough() {
             let file = self.fs.store.probe_file()?;
-            match self.fs.backings.get() {
+            match self.fs.opener.backings() {
                 Some(backings) => backings.try_file(&self.session, &file),
                 None => passthrough::try_file(&self.session, &file),
             }
@@ -477,7 +494,9 @@ impl Mount {
             Err(Error::new(Kind::Unsupported, why))
         };
         match tried {
-            Ok(first) => self.fs.backings.get().map_or(Ok(()), |backings| backings.release_inherited(first)),
+            Ok(first) => {
+                self.fs.opener.backings().map_or(Ok(()), |backings| backings.release_inherited(first))
+            }
             Err(why) if wanted == Passthrough::On => {
                 let or = if why.kind() == Kind::NotPermitted { ", or as root" } else { "" };
                 let sentence =

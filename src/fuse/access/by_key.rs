@@ -54,11 +54,11 @@ use super::AccessControl;
 use super::entry::{NamedEntry, RequestName};
 use super::permissions::require;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::{self, TimedAttr};
 use crate::fuse::writes::EntryName;
-use crate::fuse::{Fs, Inode};
 use crate::key::Key;
 use crate::os::Attr;
 use crate::os::access::{SEARCH, WRITE};
@@ -163,14 +163,5 @@ impl AccessControl {
     /// The directory of the tenant's pathless keys.
     pub(crate) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
         self.store.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
-    }
-}
-
-impl Fs {
-    /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
-    pub(crate) fn entry_appeared(&self, named: &NamedEntry) {
-        if named.by_key {
-            self.cache.forget_name(named.at.dir, named.at.name.clone());
-        }
     }
 }

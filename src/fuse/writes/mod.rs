@@ -1,6 +1,6 @@
 //! The state of files that are being written, and the decisions about them. Nothing here touches a file or /proc.
 //!
-//! `open_files` gathers the facts of a request, asks here, and acts on the answer.
+//! A room gathers the facts of a request, asks here, and acts on the answer.
 
 #[cfg(test)]
 mod model;

@@ -258,7 +258,7 @@ fn id(node: usize) -> NodeId {
 /// A world, and the fault that its daemon has.
 struct Machine(World, Option<Fault>);
 
-/// The daemon: what `open_files` and `namespace` do around the real decisions.
+/// The daemon: what the rooms do around the real decisions.
 impl Machine {
     fn has(&self, fault: Fault) -> bool {
         self.1 == Some(fault)

@@ -29,36 +29,33 @@ use std::time::Duration;
 
 use fuser::{INodeNo, ReplyCreate};
 
+use super::FileOpener;
 use super::handles::{OpenReply, Opening};
-use super::opened::OpenedFile;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::locked_dirs::Locked;
+use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::reply::Answer;
 use crate::fuse::scheduler::schedule::send;
 use crate::fuse::writes::state::{Event, InodeUse, Origin};
 use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{Fs, Inode};
 use crate::store::ROOT;
 
 /// How long the kernel may cache a new file's attributes: long enough for the permission check that ends its open.
 const ATTR_TTL: Duration = Duration::from_millis(50);
 
-impl Fs {
+impl FileOpener {
     /// TMPFILE. The kernel holds no lock for it.
-    pub(in crate::fuse) fn tmpfile(
-        self: &Arc<Self>,
-        locked: Locked,
-        mode: NewMode,
-        flags: Flags,
-        reply: ReplyCreate,
-    ) {
+    pub(crate) fn tmpfile(self: &Arc<Self>, locked: Locked, mode: NewMode, flags: Flags, reply: ReplyCreate) {
         let (who, [dir, _], reply) = (locked.who, locked.dirs, OpenReply::Create(reply));
         if !matches!(self.inodes.inode(dir), Inode::Node(id) if id != ROOT) {
             // Programs fall back to a named file on this errno, and `by-key` takes one.
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
-        let run = move |fs: &Arc<Fs>, reply: &_| fs.create_unnamed(Opening { who, flags, reply }, dir, mode);
+        let run = move |opener: &Arc<Self>, reply: &_| {
+            opener.create_unnamed(Opening { who, flags, reply }, dir, mode)
+        };
         self.scheduler.schedule(self, self.scheduler.plan_locked(locked), reply, run, send);
     }
 

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use shuttle::thread;
 
 use super::handles::{OpenReply, Opening};
-use super::opened::OpenedFile;
-use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::scheduler::schedule::repeat;
 use crate::fuse::tests::quiet;
 use crate::fuse::writes::Flags;
@@ -46,7 +46,7 @@ fn replace(fs: &Fs, value: u32, renames: bool) {
 fn open_inode(fs: &Arc<Fs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
     let who = fs.tickets.arrive(who, Call::Open(Flags(flags)), id);
     let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
-    fs.conclude_open(who, id, repeat(|| fs.open_looked_up(op, id)))
+    fs.opener.conclude_open(who, id, repeat(|| fs.opener.open_looked_up(op, id)))
 }
 
 /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
@@ -96,7 +96,7 @@ fn open_beside_replacements(fs: &Arc<Fs>, looked: fn(&Fs)) {
         close(fs, &opened);
     }
     writer.join().unwrap();
-    assert!(fs.retries.is_empty(), "somebody is expected who was served");
+    assert!(fs.opener.retries.is_empty(), "somebody is expected who was served");
     assert_eq!(fs.store.check(), [""; 0]);
 }
 
@@ -148,7 +148,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
 #[test]
 fn an_open_that_is_overtaken_again_and_again_is_found() {
     let (_dir, fs) = quiet();
-    let forgets = |fs: &Fs| fs.retries.forget_held();
+    let forgets = |fs: &Fs| fs.opener.retries.forget_held();
     let found = find(200, move || open_beside_replacements(&fs, forgets));
     assert!(found.contains("sent away twice"), "{found}");
 }
@@ -166,7 +166,8 @@ const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
     let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
     let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
-    let made = fs.create_in(op, &fs.access.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
+    let made =
+        fs.opener.create_in(op, &fs.access.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
     let made = Arc::clone(&made.unwrap().handle.open);
     (&**made.file.awaited()).write_all(b"half").unwrap();
     made

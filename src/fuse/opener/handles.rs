@@ -24,21 +24,22 @@ use std::time::Instant;
 
 use fuser::{FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen};
 
-use super::opened::OpenedFile;
-use super::pending_write::PendingWrite;
-use super::progress::Progress;
-use super::table::{Handle, OpenInode};
-use super::value_file::ValueFile;
+use super::FileOpener;
 use crate::error::{Error, Result};
 use crate::format::legacy::Span;
+use crate::fuse::NO_CACHE;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::progress::Progress;
+use crate::fuse::open_files::table::{Handle, OpenInode};
+use crate::fuse::open_files::value_file::ValueFile;
 use crate::fuse::publisher::guards::OpenRef;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::backings::Backing;
 use crate::fuse::writes::state::{Event, InodeUse, Write};
 use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{Fs, NO_CACHE};
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Staged};
 
@@ -92,7 +93,7 @@ pub(super) enum Access {
     Write(Arc<PendingWrite>),
 }
 
-impl Fs {
+impl FileOpener {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
     fn back(&self, op: Opening, file: &File) -> Option<Backing> {
         let backing = match op.reply {

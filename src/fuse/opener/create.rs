@@ -4,27 +4,28 @@ use std::sync::Arc;
 
 use fuser::ReplyCreate;
 
+use super::FileOpener;
 use super::handles::{OpenReply, Opening};
-use super::opened::OpenedFile;
 use super::overwrite::Value;
-use super::pending_write::Writes;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::NO_CACHE;
 use crate::fuse::access::entry::{NamedEntry, RequestName};
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::locked_dirs::Locked;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::Writes;
 use crate::fuse::scheduler::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::{Event, InodeUse};
-use crate::fuse::{Fs, NO_CACHE};
 use crate::key::RecordKind;
 use crate::os::kernel::Feature;
 use crate::store::NodeId;
 
-impl Fs {
+impl FileOpener {
     /// CREATE: a name that the kernel believes to be free.
-    pub(in crate::fuse) fn create(
+    pub(crate) fn create(
         self: &Arc<Self>,
         locked: Locked,
         name: RequestName,
@@ -33,15 +34,15 @@ impl Fs {
         reply: ReplyCreate,
     ) {
         let (who, plan) = (locked.who, self.scheduler.plan_locked(locked));
-        let run = move |fs: &Arc<Fs>, reply: &_| {
-            fs.create_in(Opening { who, flags, reply }, &fs.access.named(who, &name)?, mode)
+        let run = move |opener: &Arc<Self>, reply: &_| {
+            opener.create_in(Opening { who, flags, reply }, &opener.access.named(who, &name)?, mode)
         };
         self.scheduler.schedule_locked(self, locked, None, plan, OpenReply::Create(reply), run, send);
     }
 
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the
     /// name has changed hands, the create is repeated.
-    pub(crate) fn create_in(
+    pub(super) fn create_in(
         self: &Arc<Self>,
         op: Opening,
         named: &NamedEntry,
@@ -149,5 +150,12 @@ impl Fs {
             self.lookups.release_node(id, 1);
         }
         Ok(opened)
+    }
+
+    /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
+    fn entry_appeared(&self, named: &NamedEntry) {
+        if named.by_key {
+            self.cache.forget_name(named.at.dir, named.at.name.clone());
+        }
     }
 }

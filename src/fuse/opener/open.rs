@@ -26,20 +26,21 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileAttr, INodeNo, ReplyOpen};
 
+use super::FileOpener;
 use super::handles::{Access, OpenReply, Opening};
-use super::opened::OpenedFile;
-use super::pending_write::{PendingWrite, Writes};
-use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
 use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
+use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::reply::Answer;
 use crate::fuse::scheduler::schedule::{Plan, RunOn};
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict, Visibility};
 use crate::fuse::writes::state::{InodeUse, Write};
 use crate::fuse::writes::ticket::Arrival;
-use crate::fuse::{Fs, Inode};
 use crate::os;
 use crate::store::NodeId;
 use crate::workers::pool::Work;
@@ -56,7 +57,7 @@ fn miss<T>(why: &'static str) -> Result<T> {
     Err(Error::new(Kind::NotFound, why))
 }
 
-impl Fs {
+impl FileOpener {
     /// OPEN.
     pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
         let id = match self.inodes.inode(ino) {
@@ -79,9 +80,9 @@ impl Fs {
             self,
             Plan { on, work, waits: true, after: self.scheduler.closing_of(id) },
             OpenReply::Open(reply),
-            move |fs, reply| fs.open_looked_up(Opening { who, flags, reply }, id),
-            move |fs, reply, done| match (fs.conclude_open(who, id, done), reply) {
-                (Err(e), OpenReply::Open(reply)) => fs.refuse_open(who, id, e, reply),
+            move |opener, reply| opener.open_looked_up(Opening { who, flags, reply }, id),
+            move |opener, reply, done| match (opener.conclude_open(who, id, done), reply) {
+                (Err(e), OpenReply::Open(reply)) => opener.refuse_open(who, id, e, reply),
                 (done, reply) => reply.answer(done),
             },
         );

@@ -21,11 +21,11 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, FopenFlags, ReplyOpen};
 
+use super::FileOpener;
 use super::handles::{Access, OpenReply, Opening};
-use super::table::NO_FLUSH_BIT;
 use crate::error::Error;
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::table::NO_FLUSH_BIT;
 use crate::fuse::reply::Answer;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::state::Event;
@@ -33,16 +33,16 @@ use crate::fuse::writes::ticket::Call;
 use crate::os::calling_thread;
 use crate::store::NodeId;
 
-impl Fs {
+impl FileOpener {
     /// Answers an OPEN of `id` with the error `e`, unless it is a scanner's.
     pub(crate) fn refuse_open(self: &Arc<Self>, who: Caller, id: NodeId, e: Error, reply: ReplyOpen) {
         let reply = OpenReply::Open(reply);
         if who.tid == 0 || matches!(who.call, Call::Open(flags) if flags.truncates()) {
             return reply.answer(Err(e));
         }
-        let fs = Arc::clone(self);
+        let opener = Arc::clone(self);
         self.workers.run_waiting(move || match calling_thread::is_reading(who.tid) {
-            true => fs.open_for_scanner(who, id, reply),
+            true => opener.open_for_scanner(who, id, reply),
             false => reply.answer(Err(e)),
         });
     }

@@ -79,16 +79,16 @@ use std::time::{Duration, Instant};
 
 use fuser::ReplyOpen;
 
+use super::FileOpener;
 use super::handles::{Access, Opening};
-use super::opened::OpenedFile;
-use super::pending_write::PendingWrite;
-use super::table::OpenInode;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
-use crate::fuse::Fs;
 use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
 use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
@@ -115,7 +115,7 @@ impl Value {
     }
 }
 
-impl Fs {
+impl FileOpener {
     /// Opens the value of a node, unless that has lost its key.
     pub(super) fn value(&self, node: NodeId) -> Result<Option<Value>> {
         let value = self.store.open_without_hit(node, None)?;
@@ -233,17 +233,18 @@ impl Fs {
         id: NodeId,
         reply: ReplyOpen,
     ) {
-        let fs = Arc::clone(self);
+        let opener = Arc::clone(self);
         self.workers.run_waiting(move || {
-            fs.writes
+            opener
+                .writes
                 .wait_for(&overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(), READERS_WAIT);
-            fs.refuse_open(who, id, fs.tickets.request_retry(who, id), reply);
+            opener.refuse_open(who, id, opener.tickets.request_retry(who, id), reply);
         });
     }
 
     /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
     /// of which each writes its own.
-    pub(crate) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
+    pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
         let (old, _open) =
             (Value::of(made.node, made.file.ignoring_data())?, self.publisher.enter_again(made)?);
         if made.backing.is_none() {
@@ -288,7 +289,7 @@ impl Fs {
     }
 
     /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
-    pub(crate) fn place_of(&self, old: &Value) -> Result<EntryName> {
+    fn place_of(&self, old: &Value) -> Result<EntryName> {
         self.view.last_name(self.store.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
     }
 

@@ -1,0 +1,145 @@
+//! `FileOpener` decides which value an open or a create gets, and makes its handle.
+//! It owns the backing ids, and the options that say how the kernel uses a handle.
+//! It may call the rooms `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `RetryTickets`,
+//! `ValuePublisher`, `AccessControl`, `NodeView` and `LookupCounter`.
+
+mod create;
+mod handles;
+mod open;
+mod overwrite;
+mod scanner;
+#[cfg(test)]
+mod tests;
+mod unnamed;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use crate::config::DirectIo;
+use crate::fuse::access::AccessControl;
+use crate::fuse::attributes::AttributeEditor;
+use crate::fuse::closer::FileCloser;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::lookup_counts::LookupCounter;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::scheduler::schedule::Scheduled;
+use crate::fuse::takeover::backings::Backings;
+use crate::fuse::takeover::gate::Gate;
+use crate::fuse::tickets::RetryTickets;
+use crate::fuse::virtual_files::VirtualFiles;
+use crate::store::Store;
+use crate::workers::Workers;
+
+/// Serves OPEN, CREATE and TMPFILE.
+pub(super) struct FileOpener {
+    /// Set if another daemon may take the connection over.
+    backings: OnceLock<Arc<Backings>>,
+    /// `--direct-io native`.
+    has_native_direct_io: AtomicBool,
+    /// `--uncached-writes`.
+    has_uncached_writes: AtomicBool,
+    /// An on-access scanner has opened a file that was being written.
+    has_scanner: AtomicBool,
+    attribute_editor: Arc<AttributeEditor>,
+    virtual_files: Arc<VirtualFiles>,
+    closer: Arc<FileCloser>,
+    scheduler: Arc<RequestScheduler>,
+    tickets: Arc<RetryTickets>,
+    publisher: Arc<ValuePublisher>,
+    access: Arc<AccessControl>,
+    view: Arc<NodeView>,
+    lookups: Arc<LookupCounter>,
+    retries: Arc<Retries>,
+    gate: Arc<Gate>,
+    writes: Arc<Writes>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+tables!(FileOpener {
+    backings
+} except {
+    attribute_editor, virtual_files, closer, scheduler, tickets, publisher, access, view, lookups, retries,
+    gate, writes, opens, workers, cache, inodes, store
+});
+
+impl Scheduled for FileOpener {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}
+
+impl FileOpener {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        writes: &Arc<Writes>,
+        gate: &Arc<Gate>,
+        retries: &Arc<Retries>,
+        lookups: &Arc<LookupCounter>,
+        view: &Arc<NodeView>,
+        access: &Arc<AccessControl>,
+        publisher: &Arc<ValuePublisher>,
+        tickets: &Arc<RetryTickets>,
+        scheduler: &Arc<RequestScheduler>,
+        closer: &Arc<FileCloser>,
+        virtual_files: &Arc<VirtualFiles>,
+        attribute_editor: &Arc<AttributeEditor>,
+    ) -> Arc<Self> {
+        Arc::new(FileOpener {
+            backings: Default::default(),
+            has_native_direct_io: AtomicBool::new(false),
+            has_uncached_writes: AtomicBool::new(false),
+            has_scanner: AtomicBool::new(false),
+            attribute_editor: Arc::clone(attribute_editor),
+            virtual_files: Arc::clone(virtual_files),
+            closer: Arc::clone(closer),
+            scheduler: Arc::clone(scheduler),
+            tickets: Arc::clone(tickets),
+            publisher: Arc::clone(publisher),
+            access: Arc::clone(access),
+            view: Arc::clone(view),
+            lookups: Arc::clone(lookups),
+            retries: Arc::clone(retries),
+            gate: Arc::clone(gate),
+            writes: Arc::clone(writes),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+
+    /// Sets `--direct-io`.
+    pub(super) fn set_direct_io(&self, rules: DirectIo) {
+        self.has_native_direct_io.store(rules == DirectIo::Native, Ordering::Relaxed);
+    }
+
+    /// Sets `--uncached-writes`.
+    pub(super) fn set_uncached_writes(&self, is_uncached: bool) {
+        self.has_uncached_writes.store(is_uncached, Ordering::Relaxed);
+    }
+
+    /// Has the backing ids noted from now on, so that the next daemon can close them.
+    pub(super) fn set_backings(&self, backings: Backings) {
+        self.backings.get_or_init(|| Arc::new(backings));
+    }
+
+    pub(super) fn backings(&self) -> Option<&Arc<Backings>> {
+        self.backings.get()
+    }
+}
