@@ -127,6 +127,21 @@ impl InHand<'_> {
         }
     }
 
+    /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, unless a stand-in holds or refuses it.
+    fn screen_walk<R: Send + 'static>(
+        &self,
+        who: Caller,
+        ino: INodeNo,
+        name: Option<&[u8]>,
+        reply: R,
+        fail: fn(R, Errno),
+        serve: impl FnOnce(&Arc<NameResolver>, R) + Send + 'static,
+    ) {
+        let Some(screen) = &self.stand_in else { return serve(&self.resolver, reply) };
+        let resolver = Arc::clone(&self.resolver);
+        screen.screen_path_walk(who, ino, name, reply, fail, move |reply| serve(&resolver, reply));
+    }
+
     /// MKDIR, MKNOD or SYMLINK.
     fn make_entry(&self, locked: Locked, at: RequestName, what: NewEntry, mode: NewMode, reply: ReplyEntry) {
         self.note_new_name(locked.who, &at, NewName::Exclusive);
@@ -173,10 +188,10 @@ macro_rules! known {
 /// In a stand-in, returns from a handler whose request must wait or fail (`control/stand_in.rs`).
 macro_rules! screen {
     ($fs:ident, $req:ident, $reply:ident, $asked:expr, $about:expr) => {
-        let screened = match $fs.stand_in {
+        let screened = match &$fs.stand_in {
             None => Some($reply),
-            Some(_) => {
-                $fs.screen($fs.idmap.caller($req), $asked, $about, $reply, |it, errno| it.error(errno))
+            Some(screen) => {
+                screen.screen($fs.idmap.caller($req), $asked, $about, $reply, |it, errno| it.error(errno))
             }
         };
         let Some($reply) = screened else { return };
@@ -203,9 +218,8 @@ impl Filesystem for Dispatcher {
         known!(fs, parent, reply);
         let who = fs.sender(req);
         let request = RequestName::new(parent, name);
-        fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, move |fs, reply| {
-            fs.resolver.lookup(who, request, reply);
-        });
+        let serve = move |resolver: &Arc<NameResolver>, reply| resolver.lookup(who, request, reply);
+        fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, serve);
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -223,8 +237,8 @@ impl Filesystem for Dispatcher {
             screen!(fs, req, reply, Asked::Getattr, About::Inode(ino));
             return reply.answer(fs.resolver.attr_of_inherited(who, ino));
         }
-        fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |fs, reply| {
-            fs.resolver.getattr(who, ino, fh, reply);
+        fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |resolver, reply| {
+            resolver.getattr(who, ino, fh, reply);
         });
     }
 
@@ -302,9 +316,11 @@ impl Filesystem for Dispatcher {
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin(Operation::Unlink, parent);
         screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
-        let later = Arc::clone(&fs);
+        let stand_in = fs.stand_in.clone();
         fs.remove_entry(req, RequestName::new(parent, name), reply, move |editor, who, name| {
-            later.supersede_refused_put(who, name)?;
+            if let Some(screen) = &stand_in {
+                screen.supersede_refused_put(who, name)?;
+            }
             editor.unlink(who, name)
         });
     }
@@ -420,11 +436,18 @@ impl Filesystem for Dispatcher {
         let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
         let locked = Locked { call, ..fs.creator(req, parent, owner) };
         let who = Caller { call, ..locked.who };
-        let screened = fs.screen(who, Asked::Create, About::NewName(&name, File), reply, ReplyCreate::error);
+        let screened = match &fs.stand_in {
+            None => Some(reply),
+            Some(screen) => {
+                screen.screen(who, Asked::Create, About::NewName(&name, File), reply, ReplyCreate::error)
+            }
+        };
         let Some(reply) = screened else { return };
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         fs.note_new_name(locked.who, &name, how);
-        fs.note_created(locked.who, &name);
+        if let Some(screen) = &fs.stand_in {
+            screen.note_created(locked.who, &name);
+        }
         fs.store.note_value_created(locked.who.tid);
         let opener = Arc::clone(&fs.opener);
         let create = move |reply| opener.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);

@@ -71,6 +71,7 @@ use publisher::ValuePublisher;
 use resolver::NameResolver;
 use scheduler::RequestScheduler;
 use scheduler::schedule::Scheduled;
+use stand_in::StandInScreen;
 use takeover::gate::Gate;
 use takeover::held::HeldRequests;
 use tickets::RetryTickets;
@@ -104,11 +105,11 @@ enum Inode {
 struct Fs {
     /// The descriptors that added event loops read from.
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
-    /// Set in a stand-in.
-    stand_in: Option<stand_in::StandIn>,
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    /// Set in a stand-in.
+    stand_in: Option<Arc<StandInScreen>>,
     opener: Arc<FileOpener>,
     resolver: Arc<NameResolver>,
     directory_editor: Arc<DirectoryEditor>,

@@ -33,6 +33,7 @@ use super::publisher::ValuePublisher;
 use super::reply::report_errors_to;
 use super::resolver::NameResolver;
 use super::scheduler::RequestScheduler;
+use super::stand_in::StandInScreen;
 use super::takeover::backings::Backings;
 use super::takeover::gate::Gate;
 use super::takeover::held::HeldRequests;
@@ -288,12 +289,15 @@ impl Fs {
             &virtual_files,
             &attribute_editor,
         );
+        let stand_in = store
+            .is_stand_in()
+            .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
 
         Ok(Arc::new(Fs {
             added_loops: Default::default(),
-            stand_in: store.is_stand_in().then(super::stand_in::StandIn::new),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            stand_in,
             opener,
             resolver,
             directory_editor,

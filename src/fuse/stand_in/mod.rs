@@ -1,4 +1,6 @@
-//! Applies the stand-in's table (`control/stand_in.rs`) to the kernel's requests.
+//! `StandInScreen` applies the stand-in's table (`control/stand_in.rs`) to the kernel's requests.
+//! It owns the names of recent creates, and the threads that it has sent into a retry.
+//! It may call the room `AccessControl`.
 //!
 //! The kernel may cache nothing of a stand-in, so each path walk reaches the daemon. A call that must wait does so in
 //! the first request of its walk. It holds no directory's lock there, behind which gets would queue.
@@ -8,20 +10,26 @@ mod walk;
 
 use std::collections::HashSet;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 
 use fuser::Errno;
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::Fs;
+use super::access::AccessControl;
 use super::access::entry::RequestName;
 use super::caller::Caller;
+use super::inodes::Inodes;
+use super::kernel_cache::KernelCache;
+use super::takeover::held::HeldRequests;
 use super::writes::EntryName;
 use super::writes::ticket::Call;
+use crate::config::MountSettings;
 use crate::control::stand_in::{Asked, Subject, Treatment, treatment};
 use crate::error::Result;
 use crate::os::kernel::{self, Feature};
-use crate::store::NodeId;
+use crate::store::{NodeId, Store};
+use crate::workers::Workers;
 
 pub(super) use subject::About;
 
@@ -30,33 +38,60 @@ const CREATED_NAMES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 type Name = (NodeId, Box<[u8]>);
 
-/// What a stand-in remembers for its decisions.
-pub(super) struct StandIn {
-    /// The names of recently created files, including those whose write has failed.
-    created: Mutex<LruCache<Name, ()>>,
-    /// The threads that were answered with ESTALE, and whose next request waits.
-    retrying: Mutex<HashSet<u32>>,
-}
-
-tables!(StandIn { created, retrying });
-
 enum Verdict {
     Serve,
-    /// The request unlinks a refused put, and may be served once [`Fs::supersede_refused_put`] has run.
+    /// The request unlinks a refused put, and may be served once [`StandInScreen::supersede_refused_put`] has run.
     ServeSuperseded,
     Hold,
     Fail(Errno),
 }
 
-impl StandIn {
-    pub(super) fn new() -> StandIn {
-        StandIn { created: Mutex::new(LruCache::new(CREATED_NAMES)), retrying: Mutex::default() }
-    }
+/// Holds or refuses what a stand-in cannot answer. No other mount has one.
+pub(super) struct StandInScreen {
+    /// The names of recently created files, including those whose write has failed.
+    created: Mutex<LruCache<Name, ()>>,
+    /// The threads that were answered with ESTALE, and whose next request waits.
+    retrying: Mutex<HashSet<u32>>,
+    access: Arc<AccessControl>,
+    held: Arc<HeldRequests>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    store: Arc<Store>,
 }
 
-impl Fs {
+tables!(StandInScreen {
+    created, retrying
+} except {
+    access, held, workers, cache, inodes, settings, store
+});
+
+impl StandInScreen {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        held: &Arc<HeldRequests>,
+        access: &Arc<AccessControl>,
+    ) -> Arc<Self> {
+        Arc::new(StandInScreen {
+            created: Mutex::new(LruCache::new(CREATED_NAMES)),
+            retrying: Mutex::default(),
+            access: Arc::clone(access),
+            held: Arc::clone(held),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            store: Arc::clone(store),
+        })
+    }
+
     /// Returns the reply of a request that may be served. Any other request is held, or is answered through `fail`.
-    pub(crate) fn screen<R: Send + 'static>(
+    pub(super) fn screen<R: Send + 'static>(
         &self,
         who: Caller,
         asked: Asked<'_>,
@@ -68,15 +103,13 @@ impl Fs {
     }
 
     /// Notes the name of a CREATE. Its unlink need not wait, or the clean-up after each refused put would.
-    pub(crate) fn note_created(&self, who: Caller, name: &RequestName) {
-        if let Some(stand_in) = &self.stand_in
-            && let Ok(entry) = self.access.named(who, name)
-        {
-            stand_in.created.lock().put((entry.at.dir, entry.at.name), ());
+    pub(super) fn note_created(&self, who: Caller, name: &RequestName) {
+        if let Ok(entry) = self.access.named(who, name) {
+            self.created.lock().put((entry.at.dir, entry.at.name), ());
         }
     }
 
-    pub(crate) fn enforce<R: Send + 'static>(
+    fn enforce<R: Send + 'static>(
         &self,
         verdict: Verdict,
         who: Caller,
@@ -91,8 +124,7 @@ impl Fs {
         None
     }
 
-    pub(crate) fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
-        let Some(stand_in) = &self.stand_in else { return Verdict::Serve };
+    fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
         let subject = self.subject_in_stand_in(who, about);
         match (treatment(&self.store, asked, subject), subject, about) {
             (Treatment::Serve | Treatment::Warn, ..) => Verdict::Serve,
@@ -101,37 +133,34 @@ impl Fs {
             (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, Asked::Unlink) => {
                 match self.refused_put(who, name) {
                     Some(_) => Verdict::ServeSuperseded,
-                    None => self.wait_in_retry(stand_in, who, name),
+                    None => self.wait_in_retry(who, name),
                 }
             }
-            (Treatment::Wait, Subject::Protected, About::NewName(name, _)) => {
-                self.wait_in_retry(stand_in, who, name)
-            }
+            (Treatment::Wait, Subject::Protected, About::NewName(name, _)) => self.wait_in_retry(who, name),
             (Treatment::Wait, ..) => Verdict::Hold,
         }
     }
 
     /// The entry of this name, if a stand-in has seen it created and now lacks it.
     fn refused_put(&self, who: Caller, name: &RequestName) -> Option<EntryName> {
-        let stand_in = self.stand_in.as_ref()?;
         let at = self.access.named(who, name).ok()?.at;
-        let was_created = stand_in.created.lock().contains(&(at.dir, at.name.clone()));
+        let was_created = self.created.lock().contains(&(at.dir, at.name.clone()));
         (was_created && self.subject_in_stand_in(who, About::Name(name)) == Subject::Unseen).then_some(at)
     }
 
     /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
     /// not run on an event loop.
-    pub(crate) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
+    pub(super) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
         self.refused_put(who, name).map_or(Ok(()), |at| self.store.supersede_name(at.dir, &at.name))
     }
 
     /// Has the kernel release the directory's lock and walk the path again, so that the call waits there.
-    fn wait_in_retry(&self, stand_in: &StandIn, who: Caller, name: &RequestName) -> Verdict {
+    fn wait_in_retry(&self, who: Caller, name: &RequestName) -> Verdict {
         // The kernel retries a call only once, and without RESEND the hand-over needs that retry.
         if kernel::lacks(Feature::Resend) {
             return Verdict::Hold;
         }
-        stand_in.retrying.lock().insert(who.tid);
+        self.retrying.lock().insert(who.tid);
         if let Call::Open(flags) = who.call {
             self.inodes.note_refused_open(who.tid, flags.0);
         }

@@ -2,11 +2,12 @@
 
 use fuser::INodeNo;
 
+use super::StandInScreen;
 use crate::config::TenantEviction;
 use crate::control::stand_in::Subject;
+use crate::fuse::Inode;
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
-use crate::fuse::{Fs, Inode};
 use crate::key::{RecordKind, Tenant};
 use crate::store::ROOT;
 
@@ -19,7 +20,7 @@ pub(in crate::fuse) enum About<'a> {
     NewName(&'a RequestName, RecordKind),
 }
 
-impl Fs {
+impl StandInScreen {
     pub(super) fn subject_in_stand_in(&self, who: Caller, about: About<'_>) -> Subject {
         match about {
             About::Inode(ino) => self.subject_of_inode(ino),

@@ -7,41 +7,37 @@ use std::sync::Arc;
 
 use fuser::{Errno, INodeNo};
 
-use super::{About, Verdict};
+use super::{About, StandInScreen, Verdict};
 use crate::control::stand_in::{Asked, Subject};
-use crate::fuse::Fs;
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::errno;
 use crate::os::calling_thread::{self, Purpose};
 use crate::store::{NodeId, User};
 
-impl Fs {
+impl StandInScreen {
     /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, if the request may be served.
-    pub(in crate::fuse) fn screen_walk<R: Send + 'static>(
+    pub(crate) fn screen_path_walk<R: Send + 'static>(
         self: &Arc<Self>,
         who: Caller,
         ino: INodeNo,
         name: Option<&[u8]>,
         reply: R,
         fail: fn(R, Errno),
-        serve: impl FnOnce(&Arc<Fs>, R) + Send + 'static,
+        serve: impl FnOnce(R) + Send + 'static,
     ) {
-        if self.stand_in.is_none() {
-            return serve(self, reply);
-        }
-        let fs = Arc::clone(self);
+        let screen = Arc::clone(self);
         let name = name.map(|name| RequestName { parent: ino, name: name.into() });
         self.workers.run_waiting(move || {
             let verdict = match &name {
                 Some(name) => {
-                    fs.prepare_lookup(who, name);
-                    fs.judge_walk(who, Asked::Lookup, About::Name(name))
+                    screen.prepare_lookup(who, name);
+                    screen.judge_walk(who, Asked::Lookup, About::Name(name))
                 }
-                None => fs.judge_walk(who, Asked::Getattr, About::Inode(ino)),
+                None => screen.judge_walk(who, Asked::Getattr, About::Inode(ino)),
             };
-            if let Some(reply) = fs.enforce(verdict, who, reply, fail) {
-                serve(&fs, reply);
+            if let Some(reply) = screen.enforce(verdict, who, reply, fail) {
+                serve(reply);
             }
         });
     }
@@ -75,7 +71,7 @@ impl Fs {
         if self.store.opening_store().is_none() {
             return self.judge(who, asked, about);
         }
-        if self.stand_in.as_ref().is_some_and(|it| it.retrying.lock().remove(&who.tid)) {
+        if self.retrying.lock().remove(&who.tid) {
             return Verdict::Hold;
         }
         let asked = match calling_thread::purpose(who.tid) {
