@@ -42,6 +42,12 @@ impl Dispatcher {
         Dispatcher(Arc::clone(fs))
     }
 
+    /// Makes the dispatchers of further event loops. It does not keep the mount alive.
+    pub(super) fn maker(fs: &Arc<Fs>) -> impl Fn() -> Option<Dispatcher> + use<> {
+        let fs = Arc::downgrade(fs);
+        move || fs.upgrade().map(Dispatcher)
+    }
+
     /// Begins a request about `ino`, whose time the metrics show under `operation`.
     #[track_caller]
     pub(super) fn begin(&self, operation: Operation, ino: INodeNo) -> InHand<'_> {

@@ -53,6 +53,7 @@ use access::AccessControl;
 use attributes::AttributeEditor;
 use closer::FileCloser;
 use cut_off::DescriptorRevoker;
+use event_loops::EventLoops;
 use file_io::FileIo;
 use identify::Idmap;
 use inodes::Inodes;
@@ -103,11 +104,10 @@ enum Inode {
 
 /// The filesystem, shared by the event loops and the threads beside them. Each part keeps its fields to its own file or folder.
 struct Fs {
-    /// The descriptors that added event loops read from.
-    added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    event_loops: Arc<EventLoops>,
     /// Set in a stand-in.
     stand_in: Option<Arc<StandInScreen>>,
     opener: Arc<FileOpener>,
@@ -140,7 +140,7 @@ struct Fs {
 }
 
 tables!(Fs {
-    added_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher, held, gate,
+    event_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher, held, gate,
     opens, workers, cache, inodes, store
 } except {
     resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, locked, retries, writes,

@@ -12,7 +12,7 @@ use super::access::AccessControl;
 use super::attributes::AttributeEditor;
 use super::closer::FileCloser;
 use super::cut_off::{self, DescriptorRevoker};
-use super::event_loops::{self, Loops};
+use super::event_loops::{self, EventLoops, Loops};
 use super::file_io::FileIo;
 use super::identify::Idmap;
 use super::in_hand::Dispatcher;
@@ -292,11 +292,12 @@ impl Fs {
         let stand_in = store
             .is_stand_in()
             .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
+        let event_loops = EventLoops::new(&workers, &opens, &gate);
 
         Ok(Arc::new(Fs {
-            added_loops: Default::default(),
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            event_loops,
             stand_in,
             opener,
             resolver,
@@ -469,7 +470,7 @@ impl Mount {
         }
         store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
         cut_off::start(&mount.fs.revoker, mountpoint, &device, identity);
-        event_loops::start(&mount.fs, device, acl);
+        event_loops::start(&mount.fs.event_loops, Dispatcher::maker(&mount.fs), device, acl);
         streams::report_outcomes(&mount.fs.virtual_files);
         boundary::start(&mount.fs.cache);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;

@@ -173,7 +173,7 @@ impl ReleasePlan {
         let told_to_rest = answers.try_clone().map_err(failed)?;
         let forwarder = std::thread::Builder::new().name("fencefs-forward".into());
         let forwarder = forwarder.spawn(move || forward_answers(&answers, &kernel)).map_err(failed)?;
-        let mut reads = fs.added_loops.lock().clone();
+        let mut reads = fs.event_loops.added();
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;

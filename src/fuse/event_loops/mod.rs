@@ -1,4 +1,6 @@
-//! How many event loops a mount has, and one more whenever all of them wait for the disk.
+//! `EventLoops` starts one more event loop whenever all of them wait for the disk.
+//! It owns the descriptors of the added loops.
+//! It calls no other room.
 //!
 //! An event loop serves one request after another, and most of them touch the disk. One that hangs would keep the mount
 //! from answering anybody, even from memory. So the timer checks each second whether a loop is free. If none is, and no request has
@@ -9,15 +11,15 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fuser::{Config, Session, SessionACL};
+use fuser::{Config, Filesystem, Session, SessionACL};
 
 use crate::error::{Error, Result};
-use crate::fuse::Fs;
-use crate::fuse::in_hand::Dispatcher;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::takeover::gate::Gate;
 use crate::os::device::Number;
 use crate::sync::spawn;
 use crate::workers::busy_poll::has_unread_request;
-use crate::workers::proc_task;
+use crate::workers::{Workers, proc_task};
 
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
@@ -27,15 +29,15 @@ const MOST_ADDED: usize = 64;
 
 /// The event loops that a mount starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::fuse) struct Loops {
-    pub(in crate::fuse) all: usize,
+pub(super) struct Loops {
+    pub(super) all: usize,
     /// So many never stand by (`workers/standby.rs`).
-    pub(in crate::fuse) least: usize,
+    pub(super) least: usize,
 }
 
 impl Loops {
     /// `wanted` is `--event-loops`. Where the daemon `copies` every byte, several loops pay for a single client too.
-    pub(in crate::fuse) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> Loops {
+    pub(super) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> Loops {
         let least = if copies { processors.clamp(2, 4) } else { 1 };
         // The clients need processors too, and beyond 16 loops the locks are the limit.
         let all = wanted.unwrap_or((processors / 4).clamp(2, 16).max(least));
@@ -43,25 +45,57 @@ impl Loops {
     }
 }
 
-/// Starts the checks. They end with the mount.
-pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, acl: SessionACL) {
-    fs.workers.connect(&device);
-    let (weak, mut served, mut was_busy) = (Arc::downgrade(fs), 0, false);
-    fs.workers.timer().repeat(move || {
-        let fs = weak.upgrade()?;
-        let before = std::mem::replace(&mut served, fs.workers.requests());
+/// The event loops that were added to those of the start.
+pub(super) struct EventLoops {
+    /// The descriptors that added event loops read from.
+    added: parking_lot::Mutex<Vec<Number>>,
+    gate: Arc<Gate>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+}
+
+tables!(EventLoops { added } except { gate, opens, workers });
+
+impl EventLoops {
+    pub(super) fn new(workers: &Arc<Workers>, opens: &Arc<OpenFileTable>, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(EventLoops {
+            added: Default::default(),
+            gate: Arc::clone(gate),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+        })
+    }
+
+    /// The descriptors that added event loops read from.
+    pub(super) fn added(&self) -> Vec<Number> {
+        self.added.lock().clone()
+    }
+}
+
+/// Starts the checks. They end with the mount. `handlers` makes what a new loop calls, for as long as the mount serves.
+pub(super) fn start<F: Filesystem>(
+    event_loops: &Arc<EventLoops>,
+    handlers: impl Fn() -> Option<F> + Send + 'static,
+    device: Arc<OwnedFd>,
+    acl: SessionACL,
+) {
+    event_loops.workers.connect(&device);
+    let (weak, mut served, mut was_busy) = (Arc::downgrade(event_loops), 0, false);
+    event_loops.workers.timer().repeat(move || {
+        let event_loops = weak.upgrade()?;
+        let before = std::mem::replace(&mut served, event_loops.workers.requests());
         if served == before {
-            fs.opens.processes.forget_writers();
+            event_loops.opens.processes.forget_writers();
         }
         crate::os::direct::free_unused_buffers(Instant::now());
         // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
-        let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free(&fs);
-        if is_busy && was_busy && served == before && fs.added_loops.lock().len() < MOST_ADDED {
+        let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_free(&event_loops);
+        if is_busy && was_busy && served == before && event_loops.added.lock().len() < MOST_ADDED {
             log::warn!("every event loop waits for the disk: one more is started");
             // Or the next change would hold the new loop, and each waiting client would cost another second.
-            fs.workers.pace().note_wait();
-            if let Err(e) = add_loop(&fs, &device, acl) {
+            event_loops.workers.pace().note_wait();
+            if let Err(e) = add_loop(&event_loops, handlers()?, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");
             }
         }
@@ -71,21 +105,26 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, acl: SessionACL
 }
 
 /// Whether an event loop is free or will be once it has a processor, or there is none any more.
-fn is_any_free(fs: &Fs) -> bool {
+fn is_any_free(event_loops: &EventLoops) -> bool {
     let loops = proc_task::event_loops();
-    loops.is_empty() || loops.iter().any(|one| fs.workers.standby().has(one) || !one.is_held_up())
+    loops.is_empty() || loops.iter().any(|one| event_loops.workers.standby().has(one) || !one.is_held_up())
 }
 
 /// The library wants to be greeted as by the kernel, which has done that once.
-fn add_loop(fs: &Arc<Fs>, device: &OwnedFd, acl: SessionACL) -> Result<()> {
+fn add_loop(
+    event_loops: &EventLoops,
+    handlers: impl Filesystem,
+    device: &OwnedFd,
+    acl: SessionACL,
+) -> Result<()> {
     let failed = |e| Error::os("cannot start an event loop", e);
     let (kernel, ours) = UnixDatagram::pair().map_err(failed)?;
     kernel.send(&greeting()).map_err(failed)?;
-    let session = Session::from_fd(Dispatcher::new(fs), ours.into(), acl, Config::default());
+    let session = Session::from_fd(handlers, ours.into(), acl, Config::default());
     let session = session.map_err(failed)?;
     let read = Number::of(session.as_fd());
     read.becomes(device.as_fd())?;
-    fs.added_loops.lock().push(read);
+    event_loops.added.lock().push(read);
     spawn("fencefs-session", move || {
         if let Err(e) = session.run() {
             log::info!("an event loop that was added has ended: {e}");
