@@ -14,6 +14,7 @@ mod event_loops;
 mod file_io;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod hand_over;
 mod identify;
 mod in_hand;
 mod init;
@@ -55,6 +56,7 @@ use closer::FileCloser;
 use cut_off::DescriptorRevoker;
 use event_loops::EventLoops;
 use file_io::FileIo;
+use hand_over::HandOver;
 use identify::Idmap;
 use inodes::Inodes;
 use inodes::virtual_ino::VirtualIno;
@@ -107,6 +109,7 @@ struct Fs {
     idmap: Idmap,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
+    hand_over: Arc<HandOver>,
     event_loops: Arc<EventLoops>,
     /// Set in a stand-in.
     stand_in: Option<Arc<StandInScreen>>,
@@ -140,11 +143,11 @@ struct Fs {
 }
 
 tables!(Fs {
-    event_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher, held, gate,
-    opens, workers, cache, inodes, store
+    hand_over, event_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher,
+    gate, opens, workers, cache, inodes, store
 } except {
-    resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, locked, retries, writes,
-    settings, removals
+    resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, held, locked, retries,
+    writes, settings, removals
 });
 
 impl Scheduled for Fs {

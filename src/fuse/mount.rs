@@ -14,6 +14,7 @@ use super::closer::FileCloser;
 use super::cut_off::{self, DescriptorRevoker};
 use super::event_loops::{self, EventLoops, Loops};
 use super::file_io::FileIo;
+use super::hand_over::{HandOver, ReleasePlan};
 use super::identify::Idmap;
 use super::in_hand::Dispatcher;
 use super::inodes::Inodes;
@@ -37,7 +38,6 @@ use super::stand_in::StandInScreen;
 use super::takeover::backings::Backings;
 use super::takeover::gate::Gate;
 use super::takeover::held::HeldRequests;
-use super::takeover::release::ReleasePlan;
 use super::takeover::take::Takeover;
 use super::tickets::RetryTickets;
 use super::virtual_files::{VirtualFiles, streams};
@@ -293,10 +293,24 @@ impl Fs {
             .is_stand_in()
             .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
         let event_loops = EventLoops::new(&workers, &opens, &gate);
+        let hand_over = HandOver::new(
+            &store,
+            &inodes,
+            &cache,
+            &workers,
+            &opens,
+            &gate,
+            &retries,
+            &held,
+            &virtual_files,
+            &lender,
+            &event_loops,
+        );
 
         Ok(Arc::new(Fs {
             idmap: Idmap::default(),
             is_greeted: AtomicBool::new(false),
+            hand_over,
             event_loops,
             stand_in,
             opener,
@@ -543,7 +557,7 @@ impl Mount {
 
     /// What ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
-        let hold = self.connection.map(|_| ReleasePlan::new(&self.fs, &self.session, self.loops));
+        let hold = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
         let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());
         let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
         let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;

@@ -3,7 +3,7 @@
 //! `fencefs mount --supervise` makes the connection (`connection`) and keeps its descriptor; each daemon is its child
 //! and takes a descriptor of its own (FUSE_DEV_IOC_CLONE). When a daemon dies, the kernel fails what was read through
 //! that one, and keeps everything else for the next (`take`). One that is asked to make way (SIGUSR1) lets go in
-//! order (`release`).
+//! order (`../hand_over/`).
 //!
 //! Nothing older is believed. The connection's epoch is raised before the store is opened, so the kernel looks every
 //! entry up again; before Linux 6.16 its cache is swept instead (`sweep`). Numbers of inodes and of open files have their daemon's number in their upper bits
@@ -28,9 +28,7 @@
 mod backing_notes;
 pub(super) mod backings;
 pub(super) mod connection;
-mod drain;
 pub(super) mod gate;
 pub(super) mod held;
-pub(super) mod release;
 mod sweep;
 pub(super) mod take;

@@ -1,12 +1,17 @@
-//! How a daemon lets go of a connection that another one is to take over: no request is lost between them.
+//! `HandOver` lets go of a connection that another daemon is to take over, so that no request is lost between
+//! them.
+//! It opens and closes the gate, and owns no other state.
+//! It may call the rooms `EventLoops`, `RecordLender` and `VirtualFiles`.
 //!
-//! First the *gate* is closed (`gate.rs`): new opens are taken and not answered, until each file that only this daemon can
+//! First the *gate* is closed (`takeover/gate.rs`): new opens are taken and not answered, until each file that only this daemon can
 //! serve is closed or has had its time (`drain.rs`). Then the event loops are led away from the kernel: their descriptor becomes a socket, from which each gets one
 //! message that has it *rest*; a loop that already waits in the kernel takes a request of ours before. What they had taken
 //! is answered through the socket, from which a thread forwards it. At the end the kernel is told to ask again whatever has no answer, and
 //! keeps it for the next daemon. Before Linux 6.9 it cannot: the held opens then get ESTALE, and their retries reach the next daemon.
 //!
 //! INVARIANT: no step waits for anything that may depend on a request which is held at the gate, or left unread.
+
+mod drain;
 
 use std::collections::HashSet;
 use std::os::fd::{AsFd, OwnedFd};
@@ -18,18 +23,27 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
-use super::drain::{Drain, OpenFiles, OpenId, Turn};
-use super::gate::Waiter;
 use crate::channels::threads::LEAVE;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
+use crate::fuse::event_loops::EventLoops;
+use crate::fuse::inodes::Inodes;
 use crate::fuse::inodes::incarnation::REST;
+use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::kernel_cache::unused::drop_unused_entries;
+use crate::fuse::loads::RecordLender;
+use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::takeover::gate::{Gate, Waiter};
+use crate::fuse::takeover::held::HeldRequests;
+use crate::fuse::virtual_files::VirtualFiles;
 use crate::os::device::{Number, duplicate};
 use crate::os::kernel::{self, Feature};
 use crate::os::mounts::number_of;
 use crate::os::notify;
+use crate::store::Store;
 use crate::sync::spawn;
+use crate::workers::Workers;
+use drain::{Drain, OpenFiles, OpenId, Turn};
 
 /// How long a daemon serves at least before it lets go.
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
@@ -67,8 +81,8 @@ fn many_requests() -> u64 {
 
 /// What is needed to let go.
 #[derive(Clone)]
-pub(in crate::fuse) struct ReleasePlan {
-    fs: Weak<Fs>,
+pub(super) struct ReleasePlan {
+    hand_over: Weak<HandOver>,
     /// What the event loops read from.
     read: Number,
     kernel: Arc<OwnedFd>,
@@ -77,9 +91,9 @@ pub(in crate::fuse) struct ReleasePlan {
 }
 
 impl ReleasePlan {
-    pub(in crate::fuse) fn new(fs: &Arc<Fs>, session: &impl AsFd, loops: usize) -> Result<Self> {
+    pub(super) fn new(hand_over: &Arc<HandOver>, session: &impl AsFd, loops: usize) -> Result<Self> {
         Ok(ReleasePlan {
-            fs: Arc::downgrade(fs),
+            hand_over: Arc::downgrade(hand_over),
             read: Number::of(session.as_fd()),
             kernel: Arc::new(duplicate(session)?),
             loops,
@@ -89,8 +103,8 @@ impl ReleasePlan {
 
     /// When this returns no event loop reads from the kernel any more, all that was done is answered, and all that was not
     /// is asked again. An error: the mount goes on as before.
-    pub(in crate::fuse) fn let_go(&self, mountpoint: &Path, connection: u32) -> Result<()> {
-        let Some(fs) = self.fs.upgrade() else { return Ok(()) };
+    pub(super) fn let_go(&self, mountpoint: &Path, connection: u32) -> Result<()> {
+        let Some(hand_over) = self.hand_over.upgrade() else { return Ok(()) };
         // Who was sent back to look its path up again comes back, and is sent back once only.
         std::thread::sleep(least_service().saturating_sub(self.begun.elapsed()));
         // Through this the loops are led away. It is opened while they still answer.
@@ -101,45 +115,46 @@ impl ReleasePlan {
             return Err(Error::new(Kind::Busy, sentence));
         }
         let root = Arc::new(root);
-        self.empty_large_cache(&fs, mountpoint, connection);
-        fs.store.prepare_hand_over();
-        let drain_wait = if fs.store.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
-        fs.cache.pause_catching_up(true);
-        let drained = self.drain(&fs, &root, Drain::begin(drain_wait, Instant::now()));
-        fs.cache.pause_catching_up(false);
+        self.empty_large_cache(&hand_over, mountpoint, connection);
+        hand_over.store.prepare_hand_over();
+        let drain_wait =
+            if hand_over.store.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
+        hand_over.cache.pause_catching_up(true);
+        let drained = self.drain(&hand_over, &root, Drain::begin(drain_wait, Instant::now()));
+        hand_over.cache.pause_catching_up(false);
         drained?;
-        tell_given_up(&fs.opens.needing_the_daemon(), drain_wait);
-        fs.store.note_hand_over();
-        fs.inodes.end_journal(fs.opens.nodes());
+        tell_given_up(&hand_over.opens.needing_the_daemon(), drain_wait);
+        hand_over.store.note_hand_over();
+        hand_over.inodes.end_journal(hand_over.opens.nodes());
         self.ask_again()
     }
 
     /// Closes the gate in turns, until the event loops rest for good. After an error the gate is open.
-    fn drain(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, mut drain: Drain) -> Result<()> {
+    fn drain(&self, hand_over: &Arc<HandOver>, root: &Arc<OwnedFd>, mut drain: Drain) -> Result<()> {
         loop {
-            fs.gate.close();
-            let done = self.take_turn(fs, root, &mut drain);
+            hand_over.gate.close();
+            let done = self.take_turn(hand_over, root, &mut drain);
             if matches!(done, Ok(true)) {
                 return Ok(());
             }
-            let left = fs.awaited_files(&mut drain);
-            fs.gate.open();
+            let left = hand_over.awaited_files(&mut drain);
+            hand_over.gate.open();
             done?;
-            fs.outwait(left, &mut drain);
+            hand_over.outwait(left, &mut drain);
             // Calls would otherwise wait while the stop syncs all that was written meanwhile.
-            if let Err(e) = fs.store.sync_names() {
+            if let Err(e) = hand_over.store.sync_names() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }
     }
 
     /// Returns whether the event loops have come to rest for good within one turn.
-    fn take_turn(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, drain: &mut Drain) -> Result<bool> {
+    fn take_turn(&self, hand_over: &Arc<HandOver>, root: &Arc<OwnedFd>, drain: &mut Drain) -> Result<bool> {
         let turn = drain.next_turn(Instant::now());
-        while fs.wait_for_files(turn, drain) {
+        while hand_over.wait_for_files(turn, drain) {
             // The pool may be opening files that have passed the gate.
-            fs.workers.settle_pool(SETTLE_WAIT);
-            if fs.awaited_files(drain).is_empty() && self.divert_loops(fs, root, drain)? {
+            hand_over.workers.settle_pool(SETTLE_WAIT);
+            if hand_over.awaited_files(drain).is_empty() && self.divert_loops(hand_over, root, drain)? {
                 return Ok(true);
             }
             if Instant::now() >= turn.until {
@@ -151,20 +166,25 @@ impl ReleasePlan {
 
     /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
     /// wait for that after the hand-over, for seconds in a large cache.
-    fn empty_large_cache(&self, fs: &Fs, mountpoint: &Path, connection: u32) {
-        if fs.workers.requests() < many_requests() {
+    fn empty_large_cache(&self, hand_over: &HandOver, mountpoint: &Path, connection: u32) {
+        if hand_over.workers.requests() < many_requests() {
             return;
         }
         if let Err(e) = drop_unused_entries(self.kernel.as_fd(), mountpoint, connection, DROP_WAIT) {
             log::warn!("{e}; the first calls after the hand-over may be slow");
         }
         // The pool may still be releasing those nodes.
-        fs.workers.settle_pool(SETTLE_WAIT);
+        hand_over.workers.settle_pool(SETTLE_WAIT);
     }
 
     /// Has all loops rest and all answers given; whether it stays so. What was opened at the last moment is a reason to
     /// go back.
-    fn divert_loops(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, drain: &mut Drain) -> Result<bool> {
+    fn divert_loops(
+        &self,
+        hand_over: &Arc<HandOver>,
+        root: &Arc<OwnedFd>,
+        drain: &mut Drain,
+    ) -> Result<bool> {
         let failed = |e| Error::os("cannot create the socket for the hand-over", e);
         let (loops, answers) = UnixDatagram::pair().map_err(failed)?;
         // More than anybody is allowed by default, for reads that are answered through it.
@@ -173,11 +193,11 @@ impl ReleasePlan {
         let told_to_rest = answers.try_clone().map_err(failed)?;
         let forwarder = std::thread::Builder::new().name("fencefs-forward".into());
         let forwarder = forwarder.spawn(move || forward_answers(&answers, &kernel)).map_err(failed)?;
-        let mut reads = fs.event_loops.added();
+        let mut reads = hand_over.event_loops.added();
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
-        let _all_read = Arc::clone(fs.workers.standby()).recall_all();
+        let _all_read = Arc::clone(hand_over.workers.standby()).recall_all();
         let rest = (0..all).try_for_each(|_| {
             told_to_rest.send(&message_to_rest()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
@@ -188,22 +208,22 @@ impl ReleasePlan {
                 }
             })
         });
-        let rests = rest.is_ok() && fs.gate.wait_for_rest(all, SETTLE_WAIT);
+        let rests = rest.is_ok() && hand_over.gate.wait_for_rest(all, SETTLE_WAIT);
         // The close of an awaited file may need a request that no loop reads now, so it is not waited for.
-        let may_stay = rests && fs.awaited_files(drain).is_empty();
+        let may_stay = rests && hand_over.awaited_files(drain).is_empty();
         if may_stay {
-            fs.workers.settle(SETTLE_WAIT);
+            hand_over.workers.settle(SETTLE_WAIT);
         }
-        let stays = may_stay && fs.awaited_files(drain).is_empty();
+        let stays = may_stay && hand_over.awaited_files(drain).is_empty();
         if stays {
-            fs.pass_requests_on();
+            hand_over.pass_requests_on();
         } else {
             reads.iter().try_for_each(|read| read.becomes(self.kernel.as_fd()))?;
-            fs.gate.wake();
+            hand_over.gate.wake();
         }
         // An answer that is on its way into the socket must still be forwarded.
-        fs.workers.settle(SETTLE_WAIT);
-        if !fs.cache.is_settled_within(INVALIDATION_WAIT) {
+        hand_over.workers.settle(SETTLE_WAIT);
+        if !hand_over.cache.is_settled_within(INVALIDATION_WAIT) {
             log::debug!("the hand-over does not wait for an invalidation that is slow");
         }
         loops.send(END).map_err(failed)?;
@@ -261,7 +281,57 @@ fn forward_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
     }
 }
 
-impl Fs {
+/// Waits for the open files, and passes the waiting requests on.
+pub(super) struct HandOver {
+    event_loops: Arc<EventLoops>,
+    lender: Arc<RecordLender>,
+    virtual_files: Arc<VirtualFiles>,
+    held: Arc<HeldRequests>,
+    retries: Arc<Retries>,
+    gate: Arc<Gate>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+tables!(HandOver {
+    held
+} except {
+    event_loops, lender, virtual_files, retries, gate, opens, workers, cache, inodes, store
+});
+
+impl HandOver {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        gate: &Arc<Gate>,
+        retries: &Arc<Retries>,
+        held: &Arc<HeldRequests>,
+        virtual_files: &Arc<VirtualFiles>,
+        lender: &Arc<RecordLender>,
+        event_loops: &Arc<EventLoops>,
+    ) -> Arc<Self> {
+        Arc::new(HandOver {
+            event_loops: Arc::clone(event_loops),
+            lender: Arc::clone(lender),
+            virtual_files: Arc::clone(virtual_files),
+            held: Arc::clone(held),
+            retries: Arc::clone(retries),
+            gate: Arc::clone(gate),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+
     /// The open files that no other daemon can serve, and whose time is not over: what is written, what the daemon copies,
     /// and the files in `.fencefs`.
     fn awaited_files(&self, drain: &mut Drain) -> OpenFiles {
