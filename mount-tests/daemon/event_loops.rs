@@ -166,7 +166,7 @@ def forget_together():
 #[cfg(feature = "failpoints")]
 fn handlers() -> std::collections::BTreeMap<&'static str, usize> {
     let (mut name, mut found) = ("", std::collections::BTreeMap::new());
-    for (line, number) in include_str!("../../src/fuse/dispatch.rs").lines().zip(1..) {
+    for (line, number) in include_str!("../../src/fuse/mount/dispatch.rs").lines().zip(1..) {
         name = line.strip_prefix("    fn ").and_then(|rest| rest.split('(').next()).unwrap_or(name);
         if line.contains("self.begin") {
             found.insert(name, number);

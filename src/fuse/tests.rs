@@ -6,10 +6,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::Fs;
 use super::event_loops::Loops;
 use super::file_io::FileIo;
 use super::inodes::Inodes;
+use super::mount::TestFs;
 use super::scheduler::schedule::Plan;
 use crate::at_once::may_wait;
 use crate::config::{Coordinator, MountSettings, StoreSettings};
@@ -20,14 +20,14 @@ use crate::key::Tenant;
 const LONG: Duration = Duration::from_secs(60);
 
 /// A filesystem that no kernel knows of, with nothing going on by itself.
-pub(super) fn quiet() -> (TempDir, Arc<Fs>) {
+pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let (path, settings) = (dir.path().join("store"), StoreSettings::default());
     let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
     removals.store().stop_keeper();
     let top = removals.store().tenant_node(&Tenant::default_tenant()).unwrap();
     let inodes = Inodes::new(removals.store(), top);
-    (dir, Fs::new(removals, &MountSettings::default(), inodes, Loops::new(None, 1, false)).unwrap())
+    (dir, TestFs::new(removals, &MountSettings::default(), inodes, Loops::new(None, 1, false)).unwrap())
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn who_waits_for_the_disk_holds_up_nobody() {
 /// The stand-in's table is exhaustive, so a handler that screens its request has a row there.
 #[test]
 fn every_handler_that_answers_screens_its_request() {
-    let handlers = include_str!("dispatch.rs").split("\n    fn ");
+    let handlers = include_str!("mount/dispatch.rs").split("\n    fn ");
     let answering: Vec<_> = handlers.filter(|it| it.contains("self.begin") && it.contains("reply")).collect();
     assert!(answering.len() > 30);
     for handler in answering {

@@ -223,7 +223,7 @@ mod tests {
         file
     }
 
-    fn follow(fs: &crate::fuse::Fs, file: &File, make: Option<MakeDirectory>) -> Inodes {
+    fn follow(fs: &crate::fuse::mount::TestFs, file: &File, make: Option<MakeDirectory>) -> Inodes {
         Inodes::handed(&fs.store, fs.inodes.top(), Incarnation(1), file.try_clone().unwrap(), make).unwrap()
     }
 

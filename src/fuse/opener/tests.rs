@@ -9,16 +9,17 @@ use shuttle::thread;
 
 use super::handles::{OpenReply, Opening};
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
+use crate::fuse::mount::TestFs;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::scheduler::schedule::repeat;
 use crate::fuse::tests::quiet;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::ticket::Call;
-use crate::fuse::{Fs, Inode};
 use crate::key::RecordKind;
 use crate::os::{self, RenameHow};
 use crate::store::{self, NodeId, Owner};
@@ -32,7 +33,7 @@ const OWNER: Owner = Owner { mode: 0o644, uid: 0, gid: 0 };
 const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 
 /// Replaces the key, as an overwrite does or as a temporary file and its rename do.
-fn replace(fs: &Fs, value: u32, renames: bool) {
+fn replace(fs: &TestFs, value: u32, renames: bool) {
     let name: &[u8] = if renames { b"temporary" } else { b"key" };
     let mut staged = fs.store.stage(fs.inodes.top(), name, RecordKind::File, OWNER).unwrap();
     (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
@@ -43,14 +44,14 @@ fn replace(fs: &Fs, value: u32, renames: bool) {
 }
 
 /// One OPEN.
-fn open_inode(fs: &Arc<Fs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
+fn open_inode(fs: &Arc<TestFs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
     let who = fs.tickets.arrive(who, Call::Open(Flags(flags)), id);
     let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
     fs.opener.conclude_open(who, id, repeat(|| fs.opener.open_looked_up(op, id)))
 }
 
 /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
-fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
+fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile> {
     for _ in 0..2 {
         let found = repeat(|| fs.resolver.resolve_retry(READER, fs.inodes.top(), b"key"))?;
         assert!(!found.is_absent(), "a key that is always there was not found");
@@ -65,7 +66,7 @@ fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
     Err(Error::lost_key())
 }
 
-fn close(fs: &Fs, opened: &OpenedFile) {
+fn close(fs: &TestFs, opened: &OpenedFile) {
     let handle = fs.opens.take_handle(opened.fh.0).unwrap();
     if let Some(id) = handle.edits {
         fs.store.end_edit(id, handle.file.awaited()).unwrap();
@@ -77,7 +78,7 @@ fn close(fs: &Fs, opened: &OpenedFile) {
 }
 
 /// Opens a key that another program replaces: each open gets a value, and none that had gone before.
-fn open_beside_replacements(fs: &Arc<Fs>, looked: fn(&Fs)) {
+fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
     replace(fs, 0, false);
     let newest = Arc::new(AtomicU32::new(0));
     let (theirs, replaced) = (Arc::clone(fs), Arc::clone(&newest));
@@ -148,7 +149,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
 #[test]
 fn an_open_that_is_overtaken_again_and_again_is_found() {
     let (_dir, fs) = quiet();
-    let forgets = |fs: &Fs| fs.opener.retries.forget_held();
+    let forgets = |fs: &TestFs| fs.opener.retries.forget_held();
     let found = find(200, move || open_beside_replacements(&fs, forgets));
     assert!(found.contains("sent away twice"), "{found}");
 }
@@ -163,7 +164,7 @@ fn key() -> RequestName {
 const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
 const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 
-fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
+fn half_written(fs: &Arc<TestFs>) -> Arc<OpenInode> {
     let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
     let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
     let made =
@@ -173,11 +174,11 @@ fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
     made
 }
 
-fn refusal(fs: &Arc<Fs>, made: &OpenInode, flags: i32) -> Option<Kind> {
+fn refusal(fs: &Arc<TestFs>, made: &OpenInode, flags: i32) -> Option<Kind> {
     open_inode(fs, STRANGER, made.node, flags).err().map(|e| e.kind())
 }
 
-fn misses(fs: &Arc<Fs>, name: &[u8]) {
+fn misses(fs: &Arc<TestFs>, name: &[u8]) {
     assert!(fs.resolver.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
 }
 

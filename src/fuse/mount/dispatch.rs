@@ -1,4 +1,4 @@
-//! `impl Filesystem`: each request is handed to the file that holds its group of operations.
+//! `impl Filesystem`: each request is handed to the room that serves it.
 //!
 //! # Rules for handlers
 //!
@@ -16,7 +16,7 @@
 //! - CREATE never waits for readers or for a new look-up. The kernel holds the directory's lock during a
 //!   CREATE, and another writer's close may need that lock for its invalidation. If the name changes
 //!   meanwhile, CREATE tries again at once with the file that has the name by then (`create_in` in
-//!   `fuse/open_files/create.rs`).
+//!   `opener/create.rs`).
 //! - SETATTR and FSYNC wait only briefly for the invalidation of an entry. The kernel holds the inode's lock
 //!   during these requests. An unlink or a rename may be waiting for that inode while it holds the
 //!   directory's lock, which the invalidation needs.
@@ -29,7 +29,7 @@
 //!   the negative entry then continues with the new inode. So the daemon also answers ESTALE when a process
 //!   opens an unpublished value that a look-up would hide from it (`rules::open_staged`). The exception is an
 //!   OPEN for an on-access scanner (fanotify). The kernel never retries such an OPEN, so the daemon gives it
-//!   no error (`fuse/open_files/scanner.rs`).
+//!   no error (`opener/scanner.rs`).
 //! - Without passthrough, reads of a file that is being written bypass the page cache. The kernel releases a
 //!   changed page before the daemon has received the change. A cached read at that moment would put the old
 //!   bytes back into the page cache.
@@ -56,39 +56,42 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use super::Inode;
-use super::access::entry::{NamedEntry, RequestName};
-use super::access::permissions::NewMode;
-use super::access::set_id;
-use super::attributes::setattr::set_time;
-use super::attributes::xattr::kind_of_attribute;
-use super::caller::Caller;
-use super::cut_off::CAPABILITY;
 use super::in_hand::{Dispatcher, InHand};
-use super::loads::RecordLender;
-use super::locked_dirs::Locked;
-use super::namespace::DirectoryEditor;
-use super::namespace::dirs::NewEntry;
-use super::open_files::mapped_pages::Source;
-use super::open_files::request::{Position, WriteRequest};
-use super::publisher::ValuePublisher;
-use super::reply::{Answer, TimedAttr, errno};
-use super::resolver::NameResolver;
-use super::resolver::readdir::Listing;
-use super::scheduler::schedule::{Plan, send};
-use super::stand_in::About;
-use super::takeover::gate::Waiter;
-use super::writes::Flags;
-use super::writes::ticket::{Arrival, Call};
 use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
 use crate::control::request_times::Operation;
 use crate::control::stand_in::Asked;
 use crate::control::{find_ioctl, ioctl, link_ioctl, retain_ioctl};
 use crate::error::Result;
+use crate::fuse::Inode;
+use crate::fuse::access::entry::{NamedEntry, RequestName};
+use crate::fuse::access::permissions::NewMode;
+use crate::fuse::access::set_id;
+use crate::fuse::attributes::setattr::set_time;
+use crate::fuse::attributes::xattr::kind_of_attribute;
+use crate::fuse::caller::Caller;
+use crate::fuse::cut_off::CAPABILITY;
+use crate::fuse::loads::RecordLender;
+use crate::fuse::locked_dirs::Locked;
+use crate::fuse::namespace::DirectoryEditor;
+use crate::fuse::namespace::dirs::NewEntry;
+use crate::fuse::open_files::mapped_pages::Source;
+use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::reply::{Answer, TimedAttr, errno};
+use crate::fuse::resolver::NameResolver;
+use crate::fuse::resolver::readdir::Listing;
+use crate::fuse::scheduler::schedule::{Plan, send};
+use crate::fuse::stand_in::About;
+use crate::fuse::takeover::gate::Waiter;
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::ticket::{Arrival, Call};
 use crate::key::RecordKind::{Directory, File, Symlink};
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NewName, SetAttr};
 use crate::workers::pool::Work;
+
+#[cfg(feature = "failpoints")]
+use crate::fuse::at_rest;
 
 impl InHand<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
@@ -639,10 +642,10 @@ impl Filesystem for Dispatcher {
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let fs = self.begin(Operation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
-        if name == super::at_rest::ATTRIBUTE {
-            return super::at_rest::answer(&fs.store, &fs.workers, &fs.publisher, size, reply);
-        } else if name == super::at_rest::TABLES {
-            return super::at_rest::answer_with_tables(&*fs, size, reply);
+        if name == at_rest::ATTRIBUTE {
+            return at_rest::answer(&fs.store, &fs.workers, &fs.publisher, size, reply);
+        } else if name == at_rest::TABLES {
+            return at_rest::answer_with_tables(&*fs, size, reply);
         }
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));

@@ -2,13 +2,14 @@
 
 use fuser::{InitFlags, KernelConfig};
 
-use super::{Fs, MAX_WRITE_BYTES, passthrough};
+use super::fs::Fs;
 use crate::config::Passthrough;
+use crate::fuse::{MAX_WRITE_BYTES, passthrough};
 use crate::os::kernel;
 
 /// What the mount asks of the kernel, where the kernel has it. Not `FUSE_ASYNC_DIO`: with it the kernel does not look at its cache
 /// again after a direct write that nobody waits for, and whoever read meanwhile goes on reading the old bytes from there. Older daemons could
-/// not take such a connection over either. `open_files/read_ahead.rs` makes large reads parallel without the flag.
+/// not take such a connection over either. `file_io/read_ahead.rs` makes large reads parallel without the flag.
 const WANTED: [InitFlags; 14] = [
     InitFlags::FUSE_ATOMIC_O_TRUNC,
     InitFlags::FUSE_BIG_WRITES,

@@ -1,4 +1,9 @@
-//! A mount's life: options, session, and an end that never hangs.
+//! A mount's life: options, session, and an end that never hangs. This folder lies above all rooms, and alone knows `Fs`.
+
+mod dispatch;
+mod fs;
+mod in_hand;
+mod init;
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -8,42 +13,18 @@ use std::time::{Duration, Instant};
 
 use fuser::{Config, MountOption, Session, SessionACL};
 
-use super::access::AccessControl;
-use super::attributes::AttributeEditor;
-use super::closer::FileCloser;
-use super::cut_off::{self, DescriptorRevoker};
-use super::event_loops::{self, EventLoops, Loops};
-use super::file_io::FileIo;
-use super::hand_over::{HandOver, ReleasePlan};
-use super::identify::Idmap;
-use super::in_hand::Dispatcher;
+use super::event_loops::{self, Loops};
+use super::hand_over::ReleasePlan;
 use super::inodes::Inodes;
 use super::kernel_cache::declared_tenants::TenantDeclarer;
 use super::kernel_cache::invalidate::Invalidator;
-use super::kernel_cache::{KernelCache, boundary, inherited, probe, store_events};
-use super::loads::RecordLender;
-use super::locked_dirs::LockedDirs;
-use super::lookup_counts::LookupCounter;
-use super::namespace::DirectoryEditor;
-use super::node_view::NodeView;
-use super::open_files::pending_write::Writes;
-use super::open_files::retried_lookups::Retries;
-use super::open_files::table::OpenFileTable;
-use super::opener::FileOpener;
-use super::publisher::ValuePublisher;
-use super::reply::report_errors_to;
-use super::resolver::NameResolver;
-use super::scheduler::RequestScheduler;
-use super::stand_in::StandInScreen;
+use super::kernel_cache::{boundary, inherited, probe, store_events};
 use super::takeover::backings::Backings;
-use super::takeover::gate::Gate;
-use super::takeover::held::HeldRequests;
 use super::takeover::take::Takeover;
-use super::tickets::RetryTickets;
-use super::virtual_files::{VirtualFiles, streams};
-use super::{Fs, passthrough, read_window};
+use super::virtual_files::streams;
+use super::{cut_off, passthrough, read_window};
 use crate::config::{DirectIo, MountSettings, Passthrough};
-use crate::control::removals::{Removals, Serving};
+use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::{self, Feature};
@@ -52,7 +33,12 @@ use crate::os::mounts::{detach_as_any_user, detached, number_at, number_of, put_
 use crate::os::{self, device, idmap, notify};
 use crate::store::{ROOT, Store};
 use crate::sync::{Condvar, Mutex};
-use crate::workers::Workers;
+use fs::Fs;
+use in_hand::Dispatcher;
+
+/// The rooms' tests build a filesystem.
+#[cfg(test)]
+pub(super) type TestFs = Fs;
 
 /// How long a mount that was told to stop waits for files that are still open.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -180,168 +166,6 @@ fn choose_idmap(is_wanted: bool, takeover: Option<&Takeover>) -> Result<bool> {
         return Err(Error::new(Kind::Unsupported, why));
     }
     Ok(is_allowed)
-}
-
-impl Fs {
-    /// The filesystem, before any kernel asks it.
-    pub(super) fn new(
-        removals: Arc<Removals>,
-        settings: &MountSettings,
-        inodes: Inodes,
-        loops: Loops,
-    ) -> Result<Arc<Fs>> {
-        let store = Arc::clone(removals.store());
-        let inodes = Arc::new(inodes);
-        let workers = Arc::new(Workers::start(store.settings().keep_awake, loops.least)?);
-        *removals.serving.lock() = Some(Serving {
-            event_loops: loops.all,
-            keeps_awake: workers.keep_awake(),
-            lending: Some(false),
-            lending_off_reason: None,
-        });
-        report_errors_to(&store);
-        let settings = Arc::new(settings.clone());
-        let cache = Arc::new(KernelCache::new(&store, &inodes));
-        let opens = Arc::new(OpenFileTable::new(inodes.incarnation()));
-        let writes = Arc::new(Writes::default());
-        let gate = Arc::new(Gate::default());
-        let retries = Arc::new(Retries::default());
-        let locked = Arc::new(LockedDirs::new());
-        let held = Arc::new(HeldRequests::default());
-        let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
-        let view =
-            NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
-        let access = AccessControl::new(&store, &settings, &inodes, &view);
-        let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
-        let tickets =
-            RetryTickets::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
-        let scheduler = RequestScheduler::new(
-            &store, &settings, &inodes, &cache, &workers, &opens, &writes, &gate, &retries, &locked, &view,
-            &publisher, &tickets,
-        );
-        let io = FileIo::new(&store, &workers, &opens, &writes, &view, &publisher, &scheduler);
-        let closer = FileCloser::new(&store, &cache, &workers, &opens, &publisher, &scheduler);
-        let virtual_files = VirtualFiles::new(
-            &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
-        );
-        let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view);
-        let lender = RecordLender::new(
-            &store,
-            &settings,
-            &inodes,
-            &workers,
-            &opens,
-            &writes,
-            &gate,
-            &view,
-            &access,
-            &scheduler,
-            &virtual_files,
-            &revoker,
-        );
-        let attribute_editor = AttributeEditor::new(
-            &store,
-            &inodes,
-            &cache,
-            &opens,
-            &view,
-            &access,
-            &tickets,
-            &scheduler,
-            &virtual_files,
-        );
-        let directory_editor = DirectoryEditor::new(
-            &store, &inodes, &cache, &workers, &opens, &writes, &view, &access, &publisher, &scheduler,
-        );
-        let resolver = NameResolver::new(
-            &store,
-            &inodes,
-            &cache,
-            &workers,
-            &opens,
-            &writes,
-            &retries,
-            &lookups,
-            &view,
-            &access,
-            &tickets,
-            &scheduler,
-            &virtual_files,
-            &revoker,
-            &lender,
-        );
-        let opener = FileOpener::new(
-            &store,
-            &inodes,
-            &cache,
-            &workers,
-            &opens,
-            &writes,
-            &gate,
-            &retries,
-            &lookups,
-            &view,
-            &access,
-            &publisher,
-            &tickets,
-            &scheduler,
-            &closer,
-            &virtual_files,
-            &attribute_editor,
-        );
-        let stand_in = store
-            .is_stand_in()
-            .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
-        let event_loops = EventLoops::new(&workers, &opens, &gate);
-        let hand_over = HandOver::new(
-            &store,
-            &inodes,
-            &cache,
-            &workers,
-            &opens,
-            &gate,
-            &retries,
-            &held,
-            &virtual_files,
-            &lender,
-            &event_loops,
-        );
-
-        Ok(Arc::new(Fs {
-            idmap: Idmap::default(),
-            is_greeted: AtomicBool::new(false),
-            hand_over,
-            event_loops,
-            stand_in,
-            opener,
-            resolver,
-            directory_editor,
-            attribute_editor,
-            lender,
-            revoker,
-            virtual_files,
-            closer,
-            io,
-            scheduler,
-            tickets,
-            publisher,
-            access,
-            view,
-            lookups,
-            held,
-            locked,
-            retries,
-            gate,
-            writes,
-            opens,
-            workers,
-            cache,
-            inodes,
-            settings,
-            removals,
-            store,
-        }))
-    }
 }
 
 impl Mount {
@@ -609,7 +433,7 @@ mod tests {
     use crate::store::Owner;
 
     /// What a daemon of commit 88e8885 leaves to the next one.
-    const OF_88E8885: &str = include_str!("../../mount-tests/fixtures/taken-over-88e8885");
+    const OF_88E8885: &str = include_str!("../../../mount-tests/fixtures/taken-over-88e8885");
 
     /// Whoever installs a later version goes on with the mount that the earlier one serves: files stay open, and who works in a directory
     /// stays there.

@@ -8,9 +8,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use fuser::{INodeNo, KernelConfig};
 
-use super::Fs;
-use super::access::AccessControl;
+use super::fs::Fs;
 use crate::control::request_times::Operation;
+use crate::fuse::access::AccessControl;
 use crate::workers::request::{Context, Entered, Request};
 
 /// What the event loops call. `dispatch.rs` has its handlers.

@@ -1,0 +1,239 @@
+//! `Fs` builds the parts and the rooms, lowest first, and keeps them for the dispatcher.
+//!
+//! This module is private, so no room can name `Fs`.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use crate::config::MountSettings;
+use crate::control::removals::{Removals, Serving};
+use crate::error::Result;
+use crate::fuse::access::AccessControl;
+use crate::fuse::attributes::AttributeEditor;
+use crate::fuse::closer::FileCloser;
+use crate::fuse::cut_off::DescriptorRevoker;
+use crate::fuse::event_loops::{EventLoops, Loops};
+use crate::fuse::file_io::FileIo;
+use crate::fuse::hand_over::HandOver;
+use crate::fuse::identify::Idmap;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::loads::RecordLender;
+use crate::fuse::locked_dirs::LockedDirs;
+use crate::fuse::lookup_counts::LookupCounter;
+use crate::fuse::namespace::DirectoryEditor;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::opener::FileOpener;
+use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::reply::report_errors_to;
+use crate::fuse::resolver::NameResolver;
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::stand_in::StandInScreen;
+use crate::fuse::takeover::gate::Gate;
+use crate::fuse::takeover::held::HeldRequests;
+use crate::fuse::tickets::RetryTickets;
+use crate::fuse::virtual_files::VirtualFiles;
+use crate::store::Store;
+use crate::workers::Workers;
+
+/// The filesystem, shared by the event loops. The rooms are dropped from the highest down, and the store last.
+pub(in crate::fuse) struct Fs {
+    pub(crate) idmap: Idmap,
+    /// The kernel has sent INIT.
+    pub(crate) is_greeted: AtomicBool,
+    pub(crate) hand_over: Arc<HandOver>,
+    pub(crate) event_loops: Arc<EventLoops>,
+    /// Set in a stand-in.
+    pub(crate) stand_in: Option<Arc<StandInScreen>>,
+    pub(crate) opener: Arc<FileOpener>,
+    pub(crate) resolver: Arc<NameResolver>,
+    pub(crate) directory_editor: Arc<DirectoryEditor>,
+    pub(crate) attribute_editor: Arc<AttributeEditor>,
+    pub(crate) lender: Arc<RecordLender>,
+    pub(crate) revoker: Arc<DescriptorRevoker>,
+    pub(crate) virtual_files: Arc<VirtualFiles>,
+    pub(crate) closer: Arc<FileCloser>,
+    pub(crate) io: Arc<FileIo>,
+    pub(crate) scheduler: Arc<RequestScheduler>,
+    pub(crate) tickets: Arc<RetryTickets>,
+    pub(crate) publisher: Arc<ValuePublisher>,
+    pub(crate) access: Arc<AccessControl>,
+    pub(crate) view: Arc<NodeView>,
+    pub(crate) lookups: Arc<LookupCounter>,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) opens: Arc<OpenFileTable>,
+    pub(crate) workers: Arc<Workers>,
+    pub(crate) cache: Arc<KernelCache>,
+    pub(crate) inodes: Arc<Inodes>,
+    pub(crate) settings: Arc<MountSettings>,
+    pub(crate) removals: Arc<Removals>,
+    pub(crate) store: Arc<Store>,
+}
+
+tables!(Fs {
+    hand_over, event_loops, stand_in, opener, lender, revoker, virtual_files, scheduler, tickets, publisher,
+    gate, opens, workers, cache, inodes, store
+} except {
+    resolver, directory_editor, attribute_editor, closer, io, access, view, lookups, settings, removals
+});
+
+impl Fs {
+    /// The filesystem, before any kernel asks it.
+    pub(in crate::fuse) fn new(
+        removals: Arc<Removals>,
+        settings: &MountSettings,
+        inodes: Inodes,
+        loops: Loops,
+    ) -> Result<Arc<Fs>> {
+        let store = Arc::clone(removals.store());
+        let inodes = Arc::new(inodes);
+        let workers = Arc::new(Workers::start(store.settings().keep_awake, loops.least)?);
+        *removals.serving.lock() = Some(Serving {
+            event_loops: loops.all,
+            keeps_awake: workers.keep_awake(),
+            lending: Some(false),
+            lending_off_reason: None,
+        });
+        report_errors_to(&store);
+        let settings = Arc::new(settings.clone());
+        let cache = Arc::new(KernelCache::new(&store, &inodes));
+        let opens = Arc::new(OpenFileTable::new(inodes.incarnation()));
+        let writes = Arc::new(Writes::default());
+        let gate = Arc::new(Gate::default());
+        let retries = Arc::new(Retries::default());
+        let locked = Arc::new(LockedDirs::new());
+        let held = Arc::new(HeldRequests::default());
+        let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
+        let view =
+            NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
+        let access = AccessControl::new(&store, &settings, &inodes, &view);
+        let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
+        let tickets =
+            RetryTickets::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
+        let scheduler = RequestScheduler::new(
+            &store, &settings, &inodes, &cache, &workers, &opens, &writes, &gate, &retries, &locked, &view,
+            &publisher, &tickets,
+        );
+        let io = FileIo::new(&store, &workers, &opens, &writes, &view, &publisher, &scheduler);
+        let closer = FileCloser::new(&store, &cache, &workers, &opens, &publisher, &scheduler);
+        let virtual_files = VirtualFiles::new(
+            &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
+        );
+        let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view);
+        let lender = RecordLender::new(
+            &store,
+            &settings,
+            &inodes,
+            &workers,
+            &opens,
+            &writes,
+            &gate,
+            &view,
+            &access,
+            &scheduler,
+            &virtual_files,
+            &revoker,
+        );
+        let attribute_editor = AttributeEditor::new(
+            &store,
+            &inodes,
+            &cache,
+            &opens,
+            &view,
+            &access,
+            &tickets,
+            &scheduler,
+            &virtual_files,
+        );
+        let directory_editor = DirectoryEditor::new(
+            &store, &inodes, &cache, &workers, &opens, &writes, &view, &access, &publisher, &scheduler,
+        );
+        let resolver = NameResolver::new(
+            &store,
+            &inodes,
+            &cache,
+            &workers,
+            &opens,
+            &writes,
+            &retries,
+            &lookups,
+            &view,
+            &access,
+            &tickets,
+            &scheduler,
+            &virtual_files,
+            &revoker,
+            &lender,
+        );
+        let opener = FileOpener::new(
+            &store,
+            &inodes,
+            &cache,
+            &workers,
+            &opens,
+            &writes,
+            &gate,
+            &retries,
+            &lookups,
+            &view,
+            &access,
+            &publisher,
+            &tickets,
+            &scheduler,
+            &closer,
+            &virtual_files,
+            &attribute_editor,
+        );
+        let stand_in = store
+            .is_stand_in()
+            .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
+        let event_loops = EventLoops::new(&workers, &opens, &gate);
+        let hand_over = HandOver::new(
+            &store,
+            &inodes,
+            &cache,
+            &workers,
+            &opens,
+            &gate,
+            &retries,
+            &held,
+            &virtual_files,
+            &lender,
+            &event_loops,
+        );
+
+        Ok(Arc::new(Fs {
+            idmap: Idmap::default(),
+            is_greeted: AtomicBool::new(false),
+            hand_over,
+            event_loops,
+            stand_in,
+            opener,
+            resolver,
+            directory_editor,
+            attribute_editor,
+            lender,
+            revoker,
+            virtual_files,
+            closer,
+            io,
+            scheduler,
+            tickets,
+            publisher,
+            access,
+            view,
+            lookups,
+            gate,
+            opens,
+            workers,
+            cache,
+            inodes,
+            settings,
+            removals,
+            store,
+        }))
+    }
+}
