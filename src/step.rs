@@ -96,13 +96,13 @@ pub(crate) fn wait_at_barrier(step: &str) {
     }
 }
 
-/// With `return(DIR)`, holds the thread once at the FIFO `DIR/NUMBER`. It renames that to `DIR/held`, and waits for a writer.
+/// With `return(DIR)`, holds the thread once at the FIFO `DIR/NAME`. It renames that to `DIR/held`, and waits for a writer.
 #[cfg(feature = "failpoints")]
-pub(crate) fn hold(step: &'static str, number: u32) {
+pub(crate) fn hold(step: &'static str, name: &str) {
     fail::fail_point!(step, |dir: Option<String>| {
         let dir = dir.unwrap_or_default();
         let held = format!("{dir}/held");
-        drop(std::fs::rename(format!("{dir}/{number}"), &held).and_then(|()| std::fs::File::open(&held)));
+        drop(std::fs::rename(format!("{dir}/{name}"), &held).and_then(|()| std::fs::File::open(&held)));
     });
 }
 

@@ -162,17 +162,11 @@ def forget_together():
     os.kill(daemon, signal.SIGCONT)
 ";
 
-/// The handlers of the dispatcher, each with the line in which it takes its request in hand.
+/// The handlers of the dispatcher that take a request in hand.
 #[cfg(feature = "failpoints")]
-fn handlers() -> std::collections::BTreeMap<&'static str, usize> {
-    let (mut name, mut found) = ("", std::collections::BTreeMap::new());
-    for (line, number) in include_str!("../../src/fuse/mount/dispatch.rs").lines().zip(1..) {
-        name = line.strip_prefix("    fn ").and_then(|rest| rest.split('(').next()).unwrap_or(name);
-        if line.contains("self.begin") {
-            found.insert(name, number);
-        }
-    }
-    found
+fn handlers() -> std::collections::BTreeSet<&'static str> {
+    let functions = include_str!("../../src/fuse/mount/dispatch.rs").split("\n    fn ").skip(1);
+    functions.filter(|it| it.contains("self.begin")).filter_map(|it| it.split('(').next()).collect()
 }
 
 /// A fail point holds one request of each kind on its loop, as a disk that hangs would. The other loops stand by before that.
@@ -194,7 +188,7 @@ fn no_kind_of_request_stops_the_mount_while_it_hangs() {
     peer.run("write(path := new(), b'value'); fd = os.open(path, os.O_RDWR)");
     for (handler, call) in CALLS {
         ask_alone(&m);
-        let fifo = m.scratch.join(handlers.remove(handler).unwrap().to_string());
+        let fifo = m.scratch.join(handlers.take(handler).unwrap());
         rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
         peer.begin(call);
         assert!(wait_until(PATIENCE, || held.exists()), "no request has reached {handler}");

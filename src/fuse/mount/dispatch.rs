@@ -217,7 +217,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let fs = self.begin(Operation::Lookup, parent);
+        let fs = self.begin("lookup", Operation::Lookup, parent);
         known!(fs, parent, reply);
         let who = fs.sender(req);
         let request = RequestName::new(parent, name);
@@ -226,15 +226,15 @@ impl Filesystem for Dispatcher {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
-        self.begin_untimed().lookups.forget(ino, n);
+        self.begin_untimed("forget").lookups.forget(ino, n);
     }
 
     fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
-        self.begin_untimed().lookups.forget_all(nodes);
+        self.begin_untimed("batch_forget").lookups.forget_all(nodes);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        let fs = self.begin(Operation::Getattr, ino);
+        let fs = self.begin("getattr", Operation::Getattr, ino);
         let who = fs.caller_at(req, Call::Inspect, ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
             screen!(fs, req, reply, Asked::Getattr, About::Inode(ino));
@@ -264,7 +264,7 @@ impl Filesystem for Dispatcher {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let fs = self.begin(Operation::Setattr, ino);
+        let fs = self.begin("setattr", Operation::Setattr, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Setattr, About::Inode(ino));
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
@@ -272,7 +272,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("readlink", Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readlink, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
@@ -291,7 +291,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin(Operation::Other, parent);
+        let fs = self.begin("mknod", Operation::Other, parent);
         if let Some(socket) = fs.lender.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
@@ -310,14 +310,14 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin(Operation::Mkdir, parent);
+        let fs = self.begin("mkdir", Operation::Mkdir, parent);
         screen!(fs, req, reply, Asked::Mkdir, About::NewName(&RequestName::new(parent, name), Directory));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
         fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Unlink, parent);
+        let fs = self.begin("unlink", Operation::Unlink, parent);
         screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
         let stand_in = fs.stand_in.clone();
         fs.remove_entry(req, RequestName::new(parent, name), reply, move |editor, who, name| {
@@ -329,7 +329,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Rmdir, parent);
+        let fs = self.begin("rmdir", Operation::Rmdir, parent);
         screen!(fs, req, reply, Asked::Rmdir, About::Name(&RequestName::new(parent, name)));
         fs.remove_entry(req, RequestName::new(parent, name), reply, DirectoryEditor::rmdir);
     }
@@ -343,7 +343,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin(Operation::Other, parent);
+        let fs = self.begin("symlink", Operation::Other, parent);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
         screen!(fs, req, reply, Asked::Symlink, About::NewName(&RequestName::new(parent, name), Symlink));
         let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
@@ -361,7 +361,7 @@ impl Filesystem for Dispatcher {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin(Operation::Rename, parent);
+        let fs = self.begin("rename", Operation::Rename, parent);
         screen!(fs, req, reply, Asked::Rename, About::Name(&RequestName::new(parent, name)));
         screen!(fs, req, reply, Asked::Rename, About::NewName(&RequestName::new(newparent, newname), File));
         let locked = fs.locker(req, [parent, newparent]);
@@ -385,7 +385,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("link", Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
         let (locked, new) = (fs.locker(req, [newparent; 2]), RequestName::new(newparent, newname));
@@ -394,7 +394,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let fs = self.begin(Operation::Open, ino);
+        let fs = self.begin("open", Operation::Open, ino);
         screen!(fs, req, reply, Asked::Open, About::Inode(ino));
         let flags = Flags(flags.0);
         let opener = Arc::clone(&fs.opener);
@@ -413,7 +413,7 @@ impl Filesystem for Dispatcher {
 
     /// Only where the kernel checks no permissions: those of root, then.
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("access", Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
@@ -433,7 +433,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let fs = self.begin(Operation::Create, parent);
+        let fs = self.begin("create", Operation::Create, parent);
         let name = RequestName::new(parent, name);
         // The kernel leaves these flags out of an OPEN.
         let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
@@ -468,7 +468,7 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let fs = self.begin(Operation::Create, parent);
+        let fs = self.begin("tmpfile", Operation::Create, parent);
         screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
         let opener = Arc::clone(&fs.opener);
         let locked = fs.creator(req, parent, owner);
@@ -489,7 +489,7 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let fs = self.begin(Operation::Read, ino);
+        let fs = self.begin("read", Operation::Read, ino);
         screen!(fs, req, reply, Asked::Read, About::Inode(ino));
         let from = Position { fh, offset };
         match fs.inodes.inode(ino) {
@@ -515,7 +515,7 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let fs = self.begin(Operation::Write, ino);
+        let fs = self.begin("write", Operation::Write, ino);
         screen!(fs, req, reply, Asked::Write, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
@@ -543,7 +543,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Flush, ino);
+        let fs = self.begin("flush", Operation::Flush, ino);
         screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
         let who = fs.caller(req);
         match fs.inodes.inode(ino) {
@@ -564,7 +564,7 @@ impl Filesystem for Dispatcher {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin(Operation::Release, ino);
+        let fs = self.begin("release", Operation::Release, ino);
         screen!(fs, req, reply, Asked::Release, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
@@ -575,7 +575,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Fsync, ino);
+        let fs = self.begin("fsync", Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsync, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
@@ -589,7 +589,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        let fs = self.begin(Operation::Readdir, ino);
+        let fs = self.begin("readdir", Operation::Readdir, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
         fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
@@ -603,20 +603,20 @@ impl Filesystem for Dispatcher {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let fs = self.begin(Operation::Readdir, ino);
+        let fs = self.begin("readdirplus", Operation::Readdir, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
         fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Fsync, ino);
+        let fs = self.begin("fsyncdir", Operation::Fsync, ino);
         screen!(fs, req, reply, Asked::Fsyncdir, About::Inode(ino));
         fs.scheduler.on_pool(&fs.publisher, Work::Change, reply, ValuePublisher::sync_directories);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("statfs", Operation::Other, ino);
         screen!(fs, req, reply, Asked::Statfs, About::Inode(ino));
         fs.view.statfs(ino, reply);
     }
@@ -631,7 +631,7 @@ impl Filesystem for Dispatcher {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("setxattr", Operation::Other, ino);
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
@@ -640,7 +640,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let fs = self.begin(Operation::Getxattr, ino);
+        let fs = self.begin("getxattr", Operation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
         if name == at_rest::ATTRIBUTE {
             return at_rest::answer(&fs.store, &fs.workers, &fs.publisher, size, reply);
@@ -666,14 +666,14 @@ impl Filesystem for Dispatcher {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("listxattr", Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
         fs.attribute_editor.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin(Operation::Other, ino);
+        let fs = self.begin("removexattr", Operation::Other, ino);
         if let Some(refusal) = fs.revoker.write_refusal(ino).filter(|_| name == CAPABILITY) {
             return reply.error(errno(&refusal));
         }
@@ -695,7 +695,8 @@ impl Filesystem for Dispatcher {
         reply: ReplyIoctl,
     ) {
         let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT | BORROW);
-        let fs = if is_timed { self.begin(Operation::Other, ino) } else { self.begin_untimed() };
+        let fs =
+            if is_timed { self.begin("ioctl", Operation::Other, ino) } else { self.begin_untimed("ioctl") };
         let asked = match cmd {
             link_ioctl::LINK => Asked::LinkBatch,
             retain_ioctl::RETAIN => Asked::RetainBatch,
@@ -750,7 +751,7 @@ impl Filesystem for Dispatcher {
         flags: PollFlags,
         reply: ReplyPoll,
     ) {
-        let fs = self.begin_untimed();
+        let fs = self.begin_untimed("poll");
         screen!(fs, req, reply, Asked::Poll, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => reply.poll(events),
@@ -771,7 +772,8 @@ impl Filesystem for Dispatcher {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (fs, range) = (self.begin(Operation::Other, ino), Allocation { mode, offset, length });
+        let fs = self.begin("fallocate", Operation::Other, ino);
+        let range = Allocation { mode, offset, length };
         screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
@@ -790,7 +792,7 @@ impl Filesystem for Dispatcher {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let fs = self.begin_untimed();
+        let fs = self.begin_untimed("lseek");
         screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
@@ -813,7 +815,7 @@ impl Filesystem for Dispatcher {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let fs = self.begin(Operation::Other, ino_out);
+        let fs = self.begin("copy_file_range", Operation::Other, ino_out);
         screen!(fs, req, reply, Asked::CopyRange, About::Inode(ino_out));
         let [from, to] =
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];

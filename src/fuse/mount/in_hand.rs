@@ -49,9 +49,8 @@ impl Dispatcher {
     }
 
     /// Begins a request about `ino`, whose time the metrics show under `operation`.
-    #[track_caller]
-    pub(super) fn begin(&self, operation: Operation, ino: INodeNo) -> InHand<'_> {
-        let mut request = self.begin_untimed();
+    pub(super) fn begin(&self, handler: &'static str, operation: Operation, ino: INodeNo) -> InHand<'_> {
+        let mut request = self.begin_untimed(handler);
         let _stopwatch = self.0.removals.request_times.start(operation);
         let timed =
             Timed { access: Arc::downgrade(&self.0.access), ino, tenant: OnceLock::new(), _stopwatch };
@@ -60,12 +59,12 @@ impl Dispatcher {
         request
     }
 
-    /// Begins a request that the metrics leave out.
-    #[track_caller]
-    pub(super) fn begin_untimed(&self) -> InHand<'_> {
+    /// Begins a request that the metrics leave out. A fail point can hold it by the name of its `handler`.
+    #[cfg_attr(not(feature = "failpoints"), expect(unused_variables))]
+    pub(super) fn begin_untimed(&self, handler: &'static str) -> InHand<'_> {
         self.0.workers.begin_request();
         #[cfg(feature = "failpoints")]
-        crate::step::hold("request.begin", std::panic::Location::caller().line());
+        crate::step::hold("request.begin", handler);
         InHand { fs: &self.0, context: None, operation: Operation::Other }
     }
 
