@@ -4,14 +4,31 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tempfile::TempDir;
 
-use super::Fs;
-use super::open_files::retried_lookups::tests::quiet;
-use super::schedule::Plan;
+use super::event_loops::Loops;
+use super::file_io::FileIo;
+use super::inodes::Inodes;
+use super::mount::TestFs;
+use super::scheduler::schedule::Plan;
 use crate::at_once::may_wait;
+use crate::config::{Coordinator, MountSettings, StoreSettings};
+use crate::control::removals::Removals;
 use crate::error::Result;
+use crate::key::Tenant;
 
 const LONG: Duration = Duration::from_secs(60);
+
+/// A filesystem that no kernel knows of, with nothing going on by itself.
+pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let (path, settings) = (dir.path().join("store"), StoreSettings::default());
+    let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
+    removals.store().lifecycle().stop_keeper();
+    let top = removals.store().tree().tenant_node(&Tenant::default_tenant()).unwrap();
+    let inodes = Inodes::new(removals.store(), top);
+    (dir, TestFs::new(removals, &MountSettings::default(), inodes, Loops::new(None, 1, false)).unwrap())
+}
 
 #[test]
 fn who_waits_for_the_disk_holds_up_nobody() {
@@ -19,14 +36,15 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     let (disk, read) = mpsc::channel::<()>();
     let read = Mutex::new(read);
     let (reply, answers) = mpsc::channel();
-    let tell = |_: &Arc<Fs>, reply: mpsc::Sender<&str>, done: Result<_>| reply.send(done.unwrap()).unwrap();
-    let cold = move |_: &Arc<Fs>, _: &_| {
+    let tell =
+        |_: &Arc<FileIo>, reply: mpsc::Sender<&str>, done: Result<_>| reply.send(done.unwrap()).unwrap();
+    let cold = move |_: &Arc<FileIo>, _: &_| {
         may_wait()?;
         assert!(read.lock().recv().is_err());
         Ok("cold")
     };
-    fs.schedule(Plan::READ, reply.clone(), cold, tell);
-    fs.schedule(Plan::READ, reply, |_, _| Ok("warm"), tell);
+    fs.scheduler.schedule(&fs.io, Plan::READ, reply.clone(), cold, tell);
+    fs.scheduler.schedule(&fs.io, Plan::READ, reply, |_, _| Ok("warm"), tell);
     assert_eq!(answers.try_recv().unwrap(), "warm", "it is answered before the other, and at once");
     drop(disk);
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");
@@ -35,7 +53,7 @@ fn who_waits_for_the_disk_holds_up_nobody() {
 /// The stand-in's table is exhaustive, so a handler that screens its request has a row there.
 #[test]
 fn every_handler_that_answers_screens_its_request() {
-    let handlers = include_str!("dispatch.rs").split("\n    fn ");
+    let handlers = include_str!("mount/dispatch.rs").split("\n    fn ");
     let answering: Vec<_> = handlers.filter(|it| it.contains("self.begin") && it.contains("reply")).collect();
     assert!(answering.len() > 30);
     for handler in answering {

@@ -191,8 +191,7 @@ impl InheritedInodes {
                 return Some(self.top);
             }
             let path = path_to(&self.places, self.places.place(self.places.of_number(number)?))?;
-            path.iter()
-                .try_fold(self.top, |dir, name| self.store.stand_in_state().child_even_if_hidden(dir, name))
+            path.iter().try_fold(self.top, |dir, name| self.store.stand_in_state().child_even_if_hidden(dir, name))
         };
         let mut closed = HashSet::new();
         for (number, user) in searches.iter() {
@@ -253,8 +252,7 @@ impl InheritedInodes {
     /// Asks the store for a pending directory whose parent is known.
     fn look_for(&self, parent: NodeId, at: Position, cause: Cause) -> State {
         let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return State::Struck };
-        let find =
-            || self.store.records().child(parent, &name).filter(|id| self.store.records().is_directory(*id));
+        let find = || self.store.records().child(parent, &name).filter(|id| self.store.records().is_directory(*id));
         if let Some(id) = find() {
             return State::Adopted(id);
         }
@@ -280,8 +278,7 @@ impl InheritedInodes {
             return before;
         }
         let is_free = |id: &NodeId| states.adopted.get(id).is_none();
-        let adopted =
-            found.node().filter(is_free).filter(|id| self.store.tree().retain_for_good(*id).is_ok());
+        let adopted = found.node().filter(is_free).filter(|id| self.store.tree().retain_for_good(*id).is_ok());
         match adopted {
             Some(id) => states.adopted.insert(id, at),
             None => states.unwritten.push(self.places.number(at)),

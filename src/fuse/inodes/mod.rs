@@ -10,6 +10,7 @@ mod put_name;
 mod puts;
 mod searches;
 pub(super) mod unfinished;
+pub(super) mod virtual_ino;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -187,7 +188,7 @@ impl Inodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::fuse::tests::quiet;
     use crate::store::Owner;
 
     #[test]
@@ -222,7 +223,7 @@ mod tests {
         file
     }
 
-    fn follow(fs: &crate::fuse::Fs, file: &File, make: Option<MakeDirectory>) -> Inodes {
+    fn follow(fs: &crate::fuse::mount::TestFs, file: &File, make: Option<MakeDirectory>) -> Inodes {
         Inodes::handed(&fs.store, fs.inodes.top(), Incarnation(1), file.try_clone().unwrap(), make).unwrap()
     }
 

@@ -157,8 +157,7 @@ impl Inodes {
         to: &EntryName,
         rename: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let begun =
-            self.store.records().is_directory(id).then(|| self.lock_puts().begin_move(id, to)).flatten();
+        let begun = self.store.records().is_directory(id).then(|| self.lock_puts().begin_move(id, to)).flatten();
         let renamed = rename();
         if let Some(begun) = begun {
             let mut locked = self.lock_puts();

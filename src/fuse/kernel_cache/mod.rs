@@ -268,11 +268,7 @@ impl KernelCache {
         let (Invalidation::Entry { parent: ino, .. } | Invalidation::Inode { ino }) = invalidation else {
             return None;
         };
-        self.inodes
-            .node(*ino)
-            .and_then(|id| self.store.records().tenant_epoch_of(id))
-            .ok()
-            .map(|home| home.number)
+        self.inodes.node(*ino).and_then(|id| self.store.records().tenant_epoch_of(id)).ok().map(|home| home.number)
     }
 
     /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
@@ -383,7 +379,7 @@ impl KernelCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::fuse::tests::quiet;
     use crate::scope::{Generation, Mode, Scope};
     use crate::store::Removal;
 

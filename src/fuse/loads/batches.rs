@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use fuser::{FileType, INodeNo};
 
+use super::RecordLender;
 use crate::control::load_ioctls;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
+use crate::fuse::access::permissions::require;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::require;
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::{Handles, Pace};
 use crate::store::NodeId;
@@ -23,9 +23,9 @@ use crate::workers::pool::Work;
 /// An open that sleeps and takes longer than this has waited for the disk.
 const COLD_OPEN: Duration = Duration::from_micros(80);
 
-impl Fs {
+impl RecordLender {
     /// `FENCEFS_IOC_LOOK_UP`.
-    pub(in crate::fuse) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let ((batch, _), (dir, _)) = (load_ioctls::parse(argument)?, self.searched(who, ino)?);
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
@@ -39,7 +39,7 @@ impl Fs {
 
     /// `FENCEFS_IOC_BORROW`. Lends the records in the order of their names, which is the order that the eviction policy learns. So it
     /// stops at the first name that needs its path.
-    pub(in crate::fuse) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
         let (through, channel) = (self.handles_for(who, ino)?, self.channels.get(number)?);
         let ((dir, credentials), opener) = (self.searched(who, ino)?, self.opens.processes.opener(who));
@@ -47,7 +47,7 @@ impl Fs {
         let lend = |id| {
             self.store.reader().lend_value(id, opener, through, |file: &File, attr| {
                 self.opens.spare_descriptors(who, file)?;
-                self.may_access(&credentials, id, file, attr, READ)
+                self.access.may_access(&credentials, id, file, attr, READ)
             })
         };
         let (mut results, mut files) = (vec![Err(libc::EAGAIN); batch.keys.len()], Vec::new());
@@ -78,17 +78,17 @@ impl Fs {
     /// The directory of a request, if the caller may search it. The kernel has checked those above it.
     fn searched(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
         let (dir, credentials) = (self.inodes.node(ino)?, who.credentials());
-        let attr = self.store.records().tenant_epoch_of(dir).and_then(|_| self.attr_of(dir, who))?.attr;
+        let attr = self.store.records().tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }
-        require(&credentials, SEARCH, &attr, self.access_list(who, dir)?)?;
+        require(&credentials, SEARCH, &attr, self.access.access_list(who, dir)?)?;
         Ok((dir, credentials))
     }
 
     /// The value under a name. Fails while the name is being written, since what a caller sees then depends on who it is.
     fn published_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
-        self.unreserved(dir, name)?;
+        self.inodes.unreserved(dir, name)?;
         if !self.writes.at(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }

@@ -1,4 +1,4 @@
-//! The entries of a directory: making and removing them, and the room that is left for more.
+//! The entries of a directory: making and removing them.
 //!
 //! # Names and directories (docs/reference/files.md)
 //!
@@ -14,36 +14,21 @@
 //! `find -empty -delete` cannot unlink it first. Therefore, if the caller has listed the directory without
 //! seeing the new key, rmdir succeeds and discards that key. An rmdir without such a listing fails instead,
 //! so that it does not take a value away from its writer.
-//!
-//! # What df shows (docs/reference/capacity.md)
-//!
-//! As available space, `df` shows the unused part of the quota, but never more than the disk's free space
-//! plus the data that can be evicted.
-//!
-//! `df` shows a tenant's own figures in two cases: on a mount of only that tenant (`mount --tenant`), and for
-//! a tenant that never evicts. For any other tenant's directory, `df` shows the figures of the whole store.
 
 use std::sync::Arc;
 
-use fuser::{INodeNo, ReplyStatfs};
-
-use super::access::NewMode;
-use super::entry::{NamedEntry, RequestName};
+use super::DirectoryEditor;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::entry::{NamedEntry, RequestName};
+use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
-use crate::fuse::locked_dirs::Locked;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::TimedAttr;
-use crate::fuse::schedule::{Plan, RunOn};
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::table::NameGuard;
-use crate::fuse::{Fs, Inode};
 use crate::key::RecordKind;
-use crate::os::kernel::longest_fuse_name;
-use crate::store::status::SpaceReport;
-use crate::store::{NodeId, ROOT};
-use crate::workers::pool::Work;
+use crate::store::NodeId;
 
 /// What MKDIR, MKNOD and SYMLINK make.
 pub(crate) enum NewEntry {
@@ -53,36 +38,7 @@ pub(crate) enum NewEntry {
     Symlink(Box<[u8]>),
 }
 
-impl Fs {
-    /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
-    /// on the pool then, since making or removing a tenant syncs.
-    pub(in crate::fuse) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
-        let waits = dirs.iter().all(|dir| match self.inode(*dir) {
-            Inode::Node(id) => id != ROOT,
-            Inode::Virtual(v) => v.is_by_key(),
-        });
-        Plan { work: Work::Name, waits, ..Plan::change(!waits) }
-    }
-
-    /// The plan of a change of existing names. It follows the last closes at and below them.
-    pub(in crate::fuse) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
-        let mut plan = self.plan_locked(locked);
-        for RequestName { parent, name } in names {
-            let Inode::Node(dir) = self.inode(*parent) else { continue };
-            // The rename of a directory counts what is in it.
-            let is_slow = |id| {
-                self.store.reader().is_large(id)
-                    || self.store.reader().is_cold(id)
-                    || names.len() > 1 && self.store.records().is_directory(id)
-            };
-            if plan.on != RunOn::Pool && self.store.records().child(dir, name).is_some_and(is_slow) {
-                plan.on = RunOn::Pool;
-            }
-            plan.after.extend(self.closing_below(dir, name));
-        }
-        plan
-    }
-
+impl DirectoryEditor {
     /// MKDIR, MKNOD or SYMLINK. The new entry is counted as referred to.
     pub(crate) fn make(
         &self,
@@ -91,46 +47,32 @@ impl Fs {
         what: &NewEntry,
         mode: NewMode,
     ) -> Result<TimedAttr> {
-        let at = self.named_by_path(name)?;
+        let at = self.access.named_by_path(name)?;
         if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
                 Kind::NotPermitted,
                 "only regular files, symbolic links and directories can be created",
             ));
         }
-        let (owner, names) = (self.new_owner(who, at.dir, mode)?, [&at]);
+        let (owner, names) = (self.access.new_owner(who, at.dir, mode)?, [&at]);
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
         self.store.namespace().give_way(at.dir, &at.name)?;
-        self.refuse_taken(&at)?;
+        self.view.refuse_taken(&at)?;
         let id = match what {
-            NewEntry::Directory => owner.make_dir(self, who.tid, &at)?,
-            NewEntry::Symlink(target) => {
-                self.store.namespace().make_symlink(at.dir, &at.name, target, owner.owner)?
-            }
+            NewEntry::Directory => self.access.make_dir(&owner, who.tid, &at)?,
+            NewEntry::Symlink(target) => self.store.namespace().make_symlink(at.dir, &at.name, target, owner.owner)?,
             NewEntry::Node => {
-                let mut staged = owner
-                    .stage(|owner| self.store.writer().stage(at.dir, &at.name, RecordKind::File, owner))?;
+                let mut staged =
+                    owner.stage(|owner| self.store.writer().stage(at.dir, &at.name, RecordKind::File, owner))?;
                 self.store.writer().publish(&mut staged, false).map(|_| staged.node())?
             }
         };
         self.cache.listing_changed(at.dir);
         self.cache.note_made(at.dir, &at.name);
-        self.entry_of(who, id).map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
-    }
-
-    /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
-    /// asked for first.
-    pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
-        self.refuse_beside(&self.writes.at(at.dir, &*at.name), at)
-    }
-
-    /// Fails with EEXIST if a key has the name, or anything is `written` under it.
-    pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
-        if !written.is_empty() || self.store.records().child(at.dir, &at.name).is_some() {
-            return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
-        }
-        Ok(())
+        self.view
+            .entry_of(who, id)
+            .map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
     }
 
     /// Locks names, and waits for the publications that have begun under them. Afterwards only `own` can be published there.
@@ -149,7 +91,7 @@ impl Fs {
 
     /// UNLINK. What is being written under the name is discarded with it. A staged value exists only for callers that see it.
     pub(crate) fn unlink(&self, who: Caller, name: &RequestName) -> Result<()> {
-        let NamedEntry { at, by_key } = self.named(who, name)?;
+        let NamedEntry { at, by_key } = self.access.named(who, name)?;
         let names = [&at];
         let _name = self.lock_names(&names, None);
         let written = self.writes.at(at.dir, &*at.name);
@@ -158,7 +100,7 @@ impl Fs {
         // The key first, since nothing has happened yet when it is refused.
         if let Some(id) = self.store.records().child(at.dir, &at.name) {
             if is_unchecked {
-                self.check_sticky(who, at.dir, self.attr_of(id, who)?.attr.uid)?;
+                self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
             self.store.namespace().unlink(at.dir, &at.name)?;
             if by_key {
@@ -168,28 +110,27 @@ impl Fs {
         } else if written.iter().all(|writing| writing.visibility(who) == Visibility::Hidden) {
             return Err(Error::no_key());
         } else if is_unchecked {
-            self.check_sticky_staged(who, at.dir, &written)?;
+            self.access.check_sticky_staged(who, at.dir, &written)?;
         }
-        written.iter().for_each(|writing| self.discard(writing));
-        self.note_put_ended(&at);
+        written.iter().for_each(|writing| self.publisher.discard(writing));
+        self.publisher.note_put_ended(&at);
         self.cache.listing_changed(at.dir);
         Ok(())
     }
 
     /// RMDIR. A caller that has listed the directory means all that is in it, as `rm -rf` does, so what was hidden from it is discarded.
     pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
-        let at = self.named_by_path(name)?;
+        let at = self.access.named_by_path(name)?;
         self.inodes.adopt_name(at.dir, &at.name);
         let id = self.store.records().child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {
             let process = self.opens.processes.of(who);
             writing.state(|write| process.is_among(&write.hidden_from))
         };
-        let is_empty =
-            |dir: &NodeId| self.store.tree().list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
+        let is_empty = |dir: &NodeId| self.store.tree().list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
         let written = id.filter(is_empty).map(|dir| self.writes.at(dir, None)).unwrap_or_default();
         if written.iter().all(is_hidden) {
-            written.iter().for_each(|writing| self.discard(writing));
+            written.iter().for_each(|writing| self.publisher.discard(writing));
         }
         self.refuse_unfinished(id)?;
         self.store.namespace().remove_dir(at.dir, &at.name)?;
@@ -208,20 +149,5 @@ impl Fs {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }
         Ok(())
-    }
-
-    /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.
-    pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
-        const BLOCK: u64 = 4096;
-        let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
-        let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
-            self.store.reporter().space_report(node, self.settings.tenant.is_some());
-        let blocks = quota_bytes / BLOCK;
-        let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
-        let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
-        let available = free.min(available_bytes / BLOCK);
-        let longest = self.store.tree().longest_name(node).min(longest_fuse_name());
-        let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
-        reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }
 }

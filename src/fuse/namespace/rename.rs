@@ -45,16 +45,17 @@ use std::sync::Arc;
 
 use fuser::RenameFlags;
 
-use super::entry::RequestName;
+use super::DirectoryEditor;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
+use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Visibility};
 use crate::fuse::writes::state::{Event, Write};
-use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
 /// A rename of one name to another.
@@ -65,7 +66,7 @@ struct Move<'a> {
     how: RenameHow,
 }
 
-impl Fs {
+impl DirectoryEditor {
     /// RENAME. A value that the caller's process is still writing, or was handed, is published under its new name. Returns the entries
     /// that the kernel must forget once it has moved them.
     pub(crate) fn rename(
@@ -75,8 +76,8 @@ impl Fs {
         new: &RequestName,
         flags: RenameFlags,
     ) -> Result<Vec<Invalidation>> {
-        let (from, to) = (self.named(who, old)?, self.named(who, new)?);
-        self.movable_by_key(&from, &to)?;
+        let (from, to) = (self.access.named(who, old)?, self.access.named(who, new)?);
+        self.access.movable_by_key(&from, &to)?;
         let how = match flags {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
@@ -89,11 +90,17 @@ impl Fs {
         let is_stale = [&from, &to]
             .iter()
             .any(|named| named.by_key || self.cache.is_stale(named.at.dir, &named.at.name));
-        let exchanged = matches!(self.inode(old.parent), Inode::Virtual(_)).then_some(old);
+        let exchanged = matches!(self.inodes.inode(old.parent), Inode::Virtual(_)).then_some(old);
         let moved = exchanged.into_iter().chain([new]).filter(|_| is_stale);
         Ok(moved
             .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.clone(), then: None })
             .collect())
+    }
+
+    /// Follows the answer to a RENAME. The kernel forgets the `moved` entries, and a `deferred` value gets its last close.
+    pub(crate) fn end_rename(&self, moved: Vec<Invalidation>, deferred: Option<&PendingWrite>) {
+        moved.into_iter().for_each(|entry| self.cache.invalidate(entry));
+        deferred.inspect(|writing| self.publisher.end_deferral(writing));
     }
 
     fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {
@@ -116,21 +123,21 @@ impl Fs {
         }
         if how != RenameHow::Exchange {
             self.refuse_unfinished(target)?;
-            self.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
+            self.access.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
         }
         let is_directory = source.is_some_and(|id| self.store.records().is_directory(id));
         if how == RenameHow::NoReplace {
-            self.refuse_taken(to)?;
+            self.view.refuse_taken(to)?;
         } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
-        self.refuse_lost_parts(from, own.as_deref())?;
+        self.publisher.refuse_lost_parts(from, own.as_deref())?;
         if how == RenameHow::Exchange {
-            self.refuse_lost_parts(to, None)?;
+            self.publisher.refuse_lost_parts(to, None)?;
         }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_created()) {
             // The kernel is about to move the old inode's entry.
-            self.cache.after_forgetting(self.publish(&overwrite, true)?, || ());
+            self.cache.after_forgetting(self.publisher.publish(&overwrite, true)?, || ());
             source.inspect(|old| self.cache.forget_attributes(*old));
             source = self.store.records().child(from.dir, &from.name);
         }
@@ -153,7 +160,7 @@ impl Fs {
             self.note_moved_puts(change);
         }
         // Another process has published a value under the old name, which the caller's own replaces.
-        own.map(|writing| self.publish(&writing, true)).transpose()?;
+        own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
         self.cache.listing_changed(from.dir);
         self.cache.listing_changed(to.dir);
         step!("rename.answer");
@@ -172,8 +179,7 @@ impl Fs {
 
     fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {
         let opener = self.opens.processes.opener(who);
-        let renamed =
-            self.store.namespace().rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
+        let renamed = self.store.namespace().rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // A file that must be copied may only seem open: its last close does not hold close(2) up.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }
@@ -188,7 +194,7 @@ impl Fs {
         self.retarget(writing, change.to)?;
         writing.staged.lock().note_renamed(self.opens.processes.opener(who));
         // The kernel moves its entry by itself: nothing is stale.
-        match self.publish(writing, true) {
+        match self.publisher.publish(writing, true) {
             Ok(_) => {}
             Err(e) if !writing.is_staged() => return Err(e),
             // The request runs again, and must find the value under its old name.
@@ -214,11 +220,11 @@ impl Fs {
 
     fn note_moved_puts(&self, Move { from, to, how }: Move) {
         if how == RenameHow::Exchange {
-            self.note_put_moved(from)
+            self.publisher.note_put_moved(from)
         } else {
-            self.note_put_ended(from)
+            self.publisher.note_put_ended(from)
         }
-        self.note_put_moved(to);
+        self.publisher.note_put_moved(to);
     }
 
     fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
@@ -234,7 +240,7 @@ impl Fs {
             if how == RenameHow::Exchange {
                 writing.step(Event::Renamed(from.clone()));
             } else {
-                self.discard(&writing);
+                self.publisher.discard(&writing);
             }
         }
         for writing in moved {

@@ -1,32 +1,14 @@
-//! Open files: from an open or a create through reading and writing to the close that publishes.
+//! `OpenFileTable` owns what is open: inodes, handles, and the parts that were read ahead. The files that are being
+//! written, and those that are held for a retry, are here too. Nothing here calls a room.
 
-pub(super) mod activity;
-mod batch;
-mod close;
-pub(super) mod create;
-pub(super) mod cut_off;
-pub(super) mod deferred;
-mod ending;
-mod guards;
-mod handles;
-mod io;
-mod link_batch;
+mod activity;
+pub(super) mod batch;
 pub(super) mod mapped_pages;
-mod open;
-mod overwrite;
-mod parts;
-mod pending_close;
+pub(super) mod opened;
+pub(super) mod parts;
 pub(super) mod pending_write;
-mod progress;
-mod publish;
-mod read_ahead;
+pub(super) mod progress;
 pub(super) mod request;
 pub(super) mod retried_lookups;
-mod scanner;
-mod stale_retry;
-mod sync;
 pub(super) mod table;
-mod transfer;
-mod unnamed;
 pub(super) mod value_file;
-mod write_behind;

@@ -15,9 +15,9 @@ use crate::store::NodeId;
 use crate::workers::shares::may_take;
 
 /// The kernel's longest READ.
-pub(super) const PART_BYTES: u64 = 1 << 20;
+pub(crate) const PART_BYTES: u64 = 1 << 20;
 /// The parts of one reader.
-pub(super) const MOST_AHEAD: usize = 8;
+pub(crate) const MOST_AHEAD: usize = 8;
 /// What a tenant reads ahead while another one is active. More would delay that one at the processors and the drive.
 const BESIDE_NEIGHBOUR_BYTES: u64 = 8 * PART_BYTES;
 /// How long a part waits for a reader that has paused.
@@ -25,7 +25,7 @@ pub(super) const KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// Whose requests a part serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stream {
+pub(crate) enum Stream {
     /// Those of a handle with O_DIRECT.
     Direct(u64),
     /// Those that fill an inode's cache, which can come through any of its handles.
@@ -34,28 +34,28 @@ pub(super) enum Stream {
 
 /// A stream, and the state of its value. Parts of an earlier state match no request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Reader {
-    pub(super) stream: Stream,
-    pub(super) tenant: u32,
-    pub(super) size_bytes: u64,
-    pub(super) ctime: Timespec,
-    pub(super) mtime: Timespec,
-    pub(super) was_edited: bool,
+pub(crate) struct Reader {
+    pub(crate) stream: Stream,
+    pub(crate) tenant: u32,
+    pub(crate) size_bytes: u64,
+    pub(crate) ctime: Timespec,
+    pub(crate) mtime: Timespec,
+    pub(crate) was_edited: bool,
 }
 
 /// How much a tenant may have in parts.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Allowance {
+pub(crate) struct Allowance {
     /// The tenant gets its share of this many parts.
-    pub(super) depth: usize,
-    pub(super) has_neighbour: bool,
+    pub(crate) depth: usize,
+    pub(crate) has_neighbour: bool,
 }
 
-pub(super) struct Part {
+pub(crate) struct Part {
     /// Where the part is in its value.
-    pub(super) range: Range<u64>,
+    pub(crate) range: Range<u64>,
     /// Holds `None` if the read has failed.
-    pub(super) data: OnceLock<Option<AlignedBuffer>>,
+    pub(crate) data: OnceLock<Option<AlignedBuffer>>,
 }
 
 struct Entry {
@@ -68,15 +68,15 @@ struct Entry {
 
 /// What one request gets.
 #[derive(Default)]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     /// The parts that have the request's bytes, or none if there is no room for them.
-    pub(super) needed: Vec<Arc<Part>>,
+    pub(crate) needed: Vec<Arc<Part>>,
     /// New parts behind them, which other threads are to read.
-    pub(super) ahead: Vec<Arc<Part>>,
+    pub(crate) ahead: Vec<Arc<Part>>,
 }
 
 #[derive(Default)]
-pub(super) struct Parts(Mutex<Table>);
+pub(crate) struct Parts(Mutex<Table>);
 
 tables!(Parts { 0 });
 
@@ -86,14 +86,14 @@ struct Table(Vec<Entry>);
 tables!(Table { 0 });
 
 /// The bytes that two ranges have in common.
-pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
+pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
     let start = a.start.max(b.start);
     start..a.end.min(b.end).max(start)
 }
 
 impl Parts {
     /// Finds the parts for a request, which must lie within the value. It adds parts within the allowance.
-    pub(super) fn claim(
+    pub(crate) fn claim(
         &self,
         reader: Reader,
         request: &Range<u64>,
@@ -133,7 +133,7 @@ impl Parts {
     }
 
     /// Adds the parts of a whole value that has had no request yet. Returns `None` unless the allowance has room for all.
-    pub(super) fn claim_whole(
+    pub(crate) fn claim_whole(
         &self,
         reader: Reader,
         allowed: Allowance,
@@ -151,7 +151,7 @@ impl Parts {
         Some(table.0[first..].iter().map(|entry| Arc::clone(&entry.part)).collect())
     }
 
-    pub(super) fn has_any(&self, stream: Stream) -> bool {
+    pub(crate) fn has_any(&self, stream: Stream) -> bool {
         self.0.lock().0.iter().any(|entry| entry.reader.stream == stream)
     }
 

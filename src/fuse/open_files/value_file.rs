@@ -1,4 +1,4 @@
-//! The file of a value. It is given out only after the answered write that its user could notice (`write_behind.rs`).
+//! The file of a value. It is given out only after the answered write that its user could notice (`file_io/write_behind.rs`).
 
 use std::fs::File;
 use std::ops::Range;
@@ -30,7 +30,7 @@ struct Behind {
 type Change = Range<u64>;
 
 /// A write that is answered already. It ends when this is dropped.
-pub(super) struct AnsweredWrite<'a>(&'a Behind);
+pub(crate) struct AnsweredWrite<'a>(&'a Behind);
 
 impl Drop for AnsweredWrite<'_> {
     fn drop(&mut self) {
@@ -54,12 +54,12 @@ impl ValueFile {
     }
 
     /// Another descriptor of the same value.
-    pub(super) fn reopened(&self, file: Arc<File>) -> ValueFile {
+    pub(crate) fn reopened(&self, file: Arc<File>) -> ValueFile {
         ValueFile { file, behind: self.behind.clone() }
     }
 
     /// Begins a write that will be answered early. Returns `None` if the file has such a write, or can have none.
-    pub(super) fn begin_answered_write(&self, written: Range<u64>) -> Option<AnsweredWrite<'_>> {
+    pub(crate) fn begin_answered_write(&self, written: Range<u64>) -> Option<AnsweredWrite<'_>> {
         let behind = self.behind.as_deref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
         let mut change = behind.change.lock();
@@ -87,7 +87,7 @@ impl ValueFile {
     }
 
     /// The file, for a read of `range`.
-    pub(super) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
+    pub(crate) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
         self.after(|change| !overlap(change, range).is_empty())
     }
 

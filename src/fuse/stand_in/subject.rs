@@ -2,11 +2,12 @@
 
 use fuser::INodeNo;
 
+use super::StandInScreen;
 use crate::config::TenantEviction;
 use crate::control::stand_in::Subject;
+use crate::fuse::Inode;
+use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::entry::RequestName;
-use crate::fuse::{Fs, Inode};
 use crate::key::{RecordKind, Tenant};
 use crate::store::ROOT;
 
@@ -19,7 +20,7 @@ pub(in crate::fuse) enum About<'a> {
     NewName(&'a RequestName, RecordKind),
 }
 
-impl Fs {
+impl StandInScreen {
     pub(super) fn subject_in_stand_in(&self, who: Caller, about: About<'_>) -> Subject {
         match about {
             About::Inode(ino) => self.subject_of_inode(ino),
@@ -32,7 +33,7 @@ impl Fs {
     }
 
     fn subject_of_inode(&self, ino: INodeNo) -> Subject {
-        let is_directory = match self.inode(ino) {
+        let is_directory = match self.inodes.inode(ino) {
             Inode::Node(id) => self.store.records().is_directory(id),
             Inode::Virtual(v) if v.is_by_key() => true,
             Inode::Virtual(v) if v.is_control() => return Subject::ControlFile,
@@ -47,10 +48,7 @@ impl Fs {
         match child {
             Some(id) => {
                 let tenant = self.store.records().tenant_epoch_of(id);
-                subject_of(
-                    self.store.records().is_directory(id),
-                    tenant.is_ok_and(|it| self.never_evicts(&it.tenant)),
-                )
+                subject_of(self.store.records().is_directory(id), tenant.is_ok_and(|it| self.never_evicts(&it.tenant)))
             }
             None if !self.may_name_key(name) => Subject::Other,
             None if self.never_evicts_at(name.parent) => Subject::Unevictable,
@@ -60,14 +58,14 @@ impl Fs {
 
     /// During a scan this reads the drive, also on the event loop. Another loop takes over if the read is slow.
     fn is_protected(&self, who: Caller, name: &RequestName, kind: RecordKind) -> bool {
-        let Ok(entry) = self.named(who, name) else { return false };
+        let Ok(entry) = self.access.named(who, name) else { return false };
         self.store.stand_in_state().protects(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
     /// The stand-in has all tenants and all of `.fencefs`, so only other names can be missing wrongly.
     fn may_name_key(&self, name: &RequestName) -> bool {
-        match self.inode(name.parent) {
-            Inode::Node(dir) => dir != ROOT && !self.reserves(dir, &name.name),
+        match self.inodes.inode(name.parent) {
+            Inode::Node(dir) => dir != ROOT && !self.inodes.reserves(dir, &name.name),
             Inode::Virtual(v) => v.is_by_key(),
         }
     }
@@ -82,10 +80,10 @@ impl Fs {
 
     fn tenant_at(&self, ino: INodeNo) -> Option<Tenant> {
         let ino = self.inodes.inherited().parent_of_missing(ino.0).map_or(ino, INodeNo);
-        match self.inode(ino) {
+        match self.inodes.inode(ino) {
             Inode::Node(ROOT) => None,
             Inode::Node(id) => Some(self.store.records().tenant_epoch_of(id).ok()?.tenant.clone()),
-            Inode::Virtual(v) => self.tenant_of_scope(v).ok()?,
+            Inode::Virtual(v) => self.access.tenant_of_scope(v).ok()?,
         }
     }
 }

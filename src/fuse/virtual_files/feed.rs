@@ -30,12 +30,12 @@ use std::time::{Duration, Instant};
 
 use fuser::{Errno, ReplyData};
 
+use super::VirtualFiles;
 use super::feed_readers::Reader;
 use crate::control::feed::{Backlog, eviction_line, removal_line};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
+use crate::fuse::access::permissions::guard;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::guard;
 use crate::key::{RecordKind, Tenant};
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::calling_thread::has_signal;
@@ -66,7 +66,7 @@ impl QueueCounts {
     }
 }
 
-impl Fs {
+impl VirtualFiles {
     /// Adds a reader, and returns its handle. The first one starts the feed.
     pub(super) fn open_feed(self: &Arc<Self>, who: Caller, tenant: Option<Tenant>) -> Result<u64> {
         let (who, handle) = (who.credentials(), self.streams.new_handle());
@@ -99,18 +99,18 @@ impl Fs {
         let (sender, events) = mpsc::channel();
         let counts = Arc::new(QueueCounts::default());
         let thread_counts = Arc::clone(&counts);
-        let fs = Arc::downgrade(self);
+        let files = Arc::downgrade(self);
         spawn("fencefs-feed", move || {
             while let Ok(event) = events.recv() {
                 thread_counts.queued.fetch_sub(1, Ordering::Relaxed);
-                let Some(fs) = fs.upgrade() else { return };
+                let Some(files) = files.upgrade() else { return };
                 match event {
-                    FeedEvent::Evicted(eviction) => fs.feed_eviction(&eviction),
-                    FeedEvent::Removed(scope, generation) => fs.feed_removal(&scope, generation),
-                    FeedEvent::End => fs.update_readers(|reader| reader.has_ended = true),
+                    FeedEvent::Evicted(eviction) => files.feed_eviction(&eviction),
+                    FeedEvent::Removed(scope, generation) => files.feed_removal(&scope, generation),
+                    FeedEvent::End => files.update_readers(|reader| reader.has_ended = true),
                 }
                 if let count @ 1.. = thread_counts.dropped.swap(0, Ordering::Relaxed) {
-                    fs.update_readers(|reader| reader.backlog.miss(count));
+                    files.update_readers(|reader| reader.backlog.miss(count));
                 }
             }
         })?;
@@ -162,8 +162,8 @@ impl Fs {
     fn may_list(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
         let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
-            let mut attr = self.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
-            let acl = self.access_list(daemon, id);
+            let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
+            let acl = self.access.access_list(daemon, id);
             if acl.is_err() || self.store.disk().has_acls() && !self.store.tree().is_named(id) {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;
@@ -195,16 +195,16 @@ impl Fs {
             None if !blocks => return reply.error(Errno::EAGAIN),
             None => {}
         }
-        let (fs, mut reply) = (Arc::downgrade(self), Some(reply));
+        let (files, mut reply) = (Arc::downgrade(self), Some(reply));
         let attempt = move |is_due: bool| {
-            let Some(fs) = fs.upgrade() else { return true };
-            let text = fs.streams.feed.take(handle, size);
+            let Some(files) = files.upgrade() else { return true };
+            let text = files.streams.feed.take(handle, size);
             let Some(reply) = reply.take_if(|_| is_due || text.is_some()) else { return false };
             match text {
                 Some(text) => reply.data(&text),
                 // A caller that the daemon cannot see is interrupted each time, so that it can be killed.
                 None if has_signal(tid).unwrap_or(true) => reply.error(Errno::EINTR),
-                None => fs.read_feed(tid, handle, size, blocks, reply),
+                None => files.read_feed(tid, handle, size, blocks, reply),
             }
             true
         };

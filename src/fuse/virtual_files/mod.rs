@@ -1,4 +1,8 @@
-//! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
+//! `VirtualFiles` serves the files in `.fencefs`.
+//! It owns their open streams, and the readers of the event feed.
+//! It may call the rooms `AccessControl` and `NodeView`.
+//!
+//! The files are control, status, metrics, requests, fleet, events, and by-key.
 //!
 //! # The files in .fencefs (docs/reference/control-file.md)
 //!
@@ -21,108 +25,37 @@ pub(super) mod streams;
 mod twins;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, INodeNo, PollEvents, PollNotifier, ReplyData, ReplyEmpty,
-    ReplyOpen, ReplyPoll, ReplyWrite,
+    FileAttr, FileHandle, FileType, FopenFlags, PollEvents, PollNotifier, ReplyData, ReplyEmpty, ReplyOpen,
+    ReplyPoll, ReplyWrite,
 };
 use serde_json::{Map, Value};
 
-use super::Fs;
+use super::access::AccessControl;
 use super::caller::Caller;
-use super::inodes::incarnation::VIRTUAL_BIT;
+use super::inodes::Inodes;
+use super::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
+use super::kernel_cache::KernelCache;
+use super::node_view::NodeView;
 use super::open_files::request::Position;
+use super::open_files::table::OpenFileTable;
 use super::reply::{Answer, errno};
+use super::takeover::gate::Gate;
+use crate::config::MountSettings;
 use crate::control::batch::MOST_WAITING_BYTES;
 use crate::control::ioctl;
 use crate::control::permission::{Requester, Restrictions};
+use crate::control::removals::Removals;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
-use crate::store::NodeId;
-use streams::{Asker, Written};
-
-/// What a virtual inode is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum VirtualFile {
-    Directory = 0,
-    Control = 1,
-    Status = 2,
-    Metrics = 3,
-    Requests = 4,
-    ByKey = 5,
-    Fleet = 6,
-    Events = 7,
-    /// The listener of a channel (`loads/channels.rs`). Its scope only tells it from the others.
-    Socket = 8,
-}
-
-const NAMES: [(&[u8], VirtualFile); 7] = [
-    (b"control", VirtualFile::Control),
-    (b"status", VirtualFile::Status),
-    (b"metrics", VirtualFile::Metrics),
-    (b"requests", VirtualFile::Requests),
-    (b"fleet", VirtualFile::Fleet),
-    (b"events", VirtualFile::Events),
-    (b"by-key", VirtualFile::ByKey),
-];
-
-/// A virtual inode: what it is, and of which directory (by slot; 0 for the root of the mount).
-#[derive(Debug, Clone, Copy)]
-pub(super) struct VirtualIno {
-    what: VirtualFile,
-    scope: u32,
-    /// Which inode of a control file it is, below [`twins::TWINS`].
-    twin: u16,
-}
-
-impl VirtualIno {
-    pub(super) fn directory(scope: u32) -> Self {
-        VirtualIno { what: VirtualFile::Directory, scope, twin: 0 }
-    }
-
-    pub(super) fn socket(scope: u32) -> Self {
-        VirtualIno { what: VirtualFile::Socket, scope, twin: 0 }
-    }
-
-    /// The directory that it stands in.
-    pub(super) fn above(self) -> Self {
-        VirtualIno::directory(self.scope)
-    }
-
-    pub(super) fn from_number(number: u64) -> Self {
-        let mut files = NAMES.into_iter().map(|(_, what)| what).chain([VirtualFile::Socket]);
-        let what = files.find(|what| *what as u64 == number & 0xf).unwrap_or(VirtualFile::Directory);
-        let twin = (number >> 40 & 0xff) << 4 | number >> 4 & 0xf;
-        VirtualIno { what, scope: (number >> 8) as u32, twin: twin as u16 }
-    }
-
-    /// The number of the file, which its twins share.
-    pub(super) fn number(self) -> u64 {
-        VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
-    }
-
-    /// The number of this twin. It takes the free bits on both sides of the scope.
-    fn twin_number(self) -> u64 {
-        let twin = u64::from(self.twin);
-        self.number() | twin >> 4 << 40 | (twin & 0xf) << 4
-    }
-
-    pub(super) fn is_control(self) -> bool {
-        self.what == VirtualFile::Control
-    }
-
-    /// Whether the file reads or changes the ledger of removals.
-    pub(super) fn needs_ledger(self) -> bool {
-        matches!(self.what, VirtualFile::Control | VirtualFile::Requests | VirtualFile::Fleet)
-    }
-
-    pub(super) fn is_by_key(self) -> bool {
-        self.what == VirtualFile::ByKey
-    }
-}
+use crate::store::Store;
+use crate::workers::Workers;
+use streams::{Asker, Streams, Written};
 
 /// JSON objects, one a line.
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
@@ -143,32 +76,67 @@ fn no_such_file() -> Error {
     Error::new(Kind::NotFound, "no such file in .fencefs")
 }
 
-impl Fs {
-    /// The scope number of a directory: 0 for the root of the mount.
-    pub(super) fn scope_of(&self, dir: NodeId) -> u32 {
-        if dir == self.inodes.top() { 0 } else { dir.slot() }
-    }
+/// Serves `.fencefs`.
+pub(super) struct VirtualFiles {
+    streams: Streams,
+    access: Arc<AccessControl>,
+    view: Arc<NodeView>,
+    gate: Arc<Gate>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    inodes: Arc<Inodes>,
+    settings: Arc<MountSettings>,
+    removals: Arc<Removals>,
+    store: Arc<Store>,
+}
 
-    pub(super) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
-        if v.scope == 0 {
-            Ok(self.settings.tenant.clone())
-        } else {
-            self.store.tree().tenant_in_slot(v.scope).map(Some)
-        }
+tables!(VirtualFiles {
+    streams
+} except {
+    access, view, gate, opens, workers, cache, inodes, settings, removals, store
+});
+
+impl VirtualFiles {
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    pub(super) fn new(
+        store: &Arc<Store>,
+        removals: &Arc<Removals>,
+        settings: &Arc<MountSettings>,
+        inodes: &Arc<Inodes>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        gate: &Arc<Gate>,
+        view: &Arc<NodeView>,
+        access: &Arc<AccessControl>,
+    ) -> Arc<Self> {
+        Arc::new(VirtualFiles {
+            streams: Streams::new(inodes.incarnation(), workers.timer()),
+            access: Arc::clone(access),
+            view: Arc::clone(view),
+            gate: Arc::clone(gate),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            inodes: Arc::clone(inodes),
+            settings: Arc::clone(settings),
+            removals: Arc::clone(removals),
+            store: Arc::clone(store),
+        })
     }
 
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
         let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.tree().node_in_slot(v.scope) };
-        let above =
-            dir.and_then(|d| self.store.tree().attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
+        let above = dir.and_then(|d| self.store.tree().attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
             VirtualFile::Directory => (FileType::Directory, 0o555),
-            VirtualFile::ByKey => return self.by_key_attr(v),
+            VirtualFile::ByKey => return self.access.by_key_attr(v),
             VirtualFile::Socket => {
                 let attr = Attr { mode: 0o666, ..Attr::default() };
-                return super::reply::plain(self.virtual_ino(v), FileType::Socket, &attr);
+                return super::reply::plain(self.inodes.virtual_ino(v), FileType::Socket, &attr);
             }
             // At the root each command is judged by its user.
             VirtualFile::Control if is_root_scope => (FileType::RegularFile, 0o666),
@@ -193,7 +161,7 @@ impl Fs {
         let blocks = if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 };
         let Attr { uid, gid, .. } = above;
         let attr = Attr { mode, size_bytes: size_bytes as u64, blocks, uid, gid, ..Attr::default() };
-        super::reply::current(self.virtual_ino(v), kind, attr)
+        super::reply::current(self.inodes.virtual_ino(v), kind, attr)
     }
 
     pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
@@ -202,17 +170,12 @@ impl Fs {
         if file.is_control() {
             file.twin = self.streams.twins.lock().look_up(who.tid, file.number());
         }
-        Ok(FileAttr { ino: self.twin_ino(file), ..self.virtual_attr(file) })
-    }
-
-    /// The number by which the kernel knows a virtual inode.
-    fn twin_ino(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.inodes.incarnation().mark(v.twin_number()))
+        Ok(FileAttr { ino: self.inodes.twin_ino(file), ..self.virtual_attr(file) })
     }
 
     /// by-key belongs to a tenant, the fleet to the whole mount.
     fn is_there(&self, v: VirtualIno) -> bool {
-        let of_tenant = matches!(self.tenant_of_scope(v), Ok(Some(_)));
+        let of_tenant = matches!(self.access.tenant_of_scope(v), Ok(Some(_)));
         match v.what {
             VirtualFile::ByKey => of_tenant,
             VirtualFile::Fleet => !of_tenant,
@@ -230,8 +193,8 @@ impl Fs {
     }
 
     pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool, reply: ReplyOpen) {
-        let fs = Arc::clone(self);
-        let open = move || match fs.open_stream(who, v, writes) {
+        let files = Arc::clone(self);
+        let open = move || match files.open_stream(who, v, writes) {
             Ok(handle) if v.is_control() || v.what == VirtualFile::Events => {
                 reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_STREAM);
             }
@@ -248,7 +211,7 @@ impl Fs {
     }
 
     fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool) -> Result<FileHandle> {
-        let tenant = || self.tenant_of_scope(v);
+        let tenant = || self.access.tenant_of_scope(v);
         let text = match v.what {
             VirtualFile::Events => return self.open_feed(who, tenant()?).map(FileHandle),
             VirtualFile::Control => None,
@@ -273,14 +236,14 @@ impl Fs {
             self.streams.close(handle);
             return Err(Error::lost_key());
         }
-        self.cache.mark_not_empty(self.twin_ino(v));
+        self.cache.mark_not_empty(self.inodes.twin_ino(v));
         Ok(FileHandle(handle))
     }
 
     /// What the mount knows of itself; for a tenant, of what is that tenant's.
     pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
-            passthrough: self.is_passthrough(),
+            passthrough: self.opens.is_passthrough(),
             unlinked_bytes: self.opens.unlinked_bytes(&self.store, tenant),
             tells_clients_apart: namespace::numbers_every_process(),
         }
@@ -308,13 +271,13 @@ impl Fs {
             return self.streams.read_at(fh.0, offset, size, reply);
         }
         let who = who.with_host_ids();
-        self.once_ended(who, v, fh, move |fs, ended| match ended {
+        self.once_ended(who, v, fh, move |files, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's own file speaks of it alone; of one that is gone there is nothing to say.
-                let status = || fs.tenant_of_scope(v).and_then(|t| fs.status_text(t.as_ref()));
+                let status = || files.access.tenant_of_scope(v).and_then(|t| files.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
-                fs.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
+                files.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
             }
         });
     }
@@ -332,8 +295,8 @@ impl Fs {
         if v.what == VirtualFile::Events {
             return reply.poll(self.streams.feed.poll(fh.0, notifier));
         }
-        self.once_ended(who.with_host_ids(), v, fh, move |fs, _| {
-            reply.poll(fs.streams.poll(fh.0, events, notifier))
+        self.once_ended(who.with_host_ids(), v, fh, move |files, _| {
+            reply.poll(files.streams.poll(fh.0, events, notifier))
         });
     }
 
@@ -362,9 +325,9 @@ impl Fs {
     pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
-            let fs = Arc::clone(self);
+            let files = Arc::clone(self);
             self.workers.run(move || {
-                fs.run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_late_failure)))
+                files.run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_late_failure)))
             });
         }
         reply.ok();
@@ -379,10 +342,10 @@ impl Fs {
         then: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
         let Some(begun) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
-        let fs = Arc::clone(self);
+        let files = Arc::clone(self);
         self.workers.run(move || {
             // The container is that of the write: a close cannot look it up.
-            fs.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
+            files.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
         });
     }
 
@@ -400,16 +363,16 @@ impl Fs {
         }
         // A command may evict: never on the event loop.
         let data = data.to_vec();
-        let fs = Arc::clone(self);
+        let files = Arc::clone(self);
         self.workers.run(move || {
             // Now: an unfinished line may be carried out when its writer is gone.
             let who = who.identified();
-            let (length, is_confined) = (data.len() as u32, fs.is_confined(who, v));
-            let lines = fs.streams.take_lines(fh.0, Written { who, is_confined, text: data });
+            let (length, is_confined) = (data.len() as u32, files.is_confined(who, v));
+            let lines = files.streams.take_lines(fh.0, Written { who, is_confined, text: data });
             if lines.text.is_empty() {
                 return reply.written(length);
             }
-            fs.run_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
+            files.run_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
         });
     }
 
@@ -432,13 +395,28 @@ impl Fs {
     ) -> Result<Vec<u8>> {
         let who = who.identified();
         let restrictions =
-            Restrictions { is_confined: self.is_confined(who, v), is_read_only: self.is_read_only() };
+            Restrictions { is_confined: self.is_confined(who, v), is_read_only: self.access.is_read_only() };
         ioctl::execute(&self.removals, &self.asker(who, v)?, restrictions, command, argument)
     }
 
     /// Who asks, through this control file.
     fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
-        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.tenant_of_scope(v)? })
+        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_scope(v)? })
+    }
+
+    /// The handles of the open files, each with the thread that opened it.
+    pub(super) fn openers(&self) -> Vec<(u64, u32)> {
+        self.streams.openers()
+    }
+
+    /// Leaves the reads and writes that wait to the next daemon.
+    pub(super) fn abandon(&self, wait: Duration) {
+        self.streams.abandon(wait);
+    }
+
+    /// Ends the waits, when the mount is gone.
+    pub(super) fn end(&self) {
+        self.streams.end();
     }
 }

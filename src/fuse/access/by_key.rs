@@ -1,0 +1,167 @@
+//! `by-key`: a tenant's keys under percent-encoded names, including its pathless keys.
+//!
+//! An entry here is a second name of an ordinary node, so the kernel trusts none: whoever takes a key away need not
+//! tell it of two. What is made or unlinked here under a key that also has a path is told at that path. That is
+//! never waited for: the request holds this directory's lock in the kernel, and a rename between the two directories
+//! may hold the other one.
+//!
+//! # Keys by name (docs/reference/files.md)
+//!
+//! In these cases a key has no usable path, and programs reach it only through
+//! [the directory `by-key`](../semantics.md#keys-by-name):
+//!
+//! - The key contains a NUL, starts or ends with a slash, or has a component that is empty, `.` or `..`.
+//! - The key's first component is `.fencefs`.
+//! - The key conflicts with other keys. Either the key is also a directory of other keys, or it lies below a
+//!   key that is a file.
+//!
+//! A key's name in `by-key` is encoded as follows:
+//!
+//! - The bytes that RFC 3986 calls unreserved stand for themselves. Every other byte is written as `%XX` in
+//!   upper case.
+//! - The keys `.` and `..` are written as `%2E` and `%2E%2E`.
+//! - The empty key is written as `%`. Only an import can create the empty key.
+//! - Any other spelling of a key gives ENOENT. The encoded name of a directory gives ENOENT too.
+//!
+//! Calls in `by-key` behave as follows:
+//!
+//! - open, create, unlink, stat, extended attributes and pins work on every key. Creating a key that has an
+//!   ordinary path fails with ENOENT if the parent directory of that path does not exist.
+//! - rename works between two keys that have no usable path, and between such a key and an ordinary path. It
+//!   fails with EXDEV if a name in `by-key` stands for a key that has an ordinary path. Renaming a directory
+//!   fails with EPERM.
+//! - mkdir, mknod, symlink and link fail with EPERM.
+//!
+//! The directory `by-key` has the owner and mode of the tenant's directory. fencefs also checks the
+//! permissions of the directories on the key's ordinary path. A lookup needs search permission on those
+//! directories. For a change, fencefs also checks write permission and the sticky bit. If one of those
+//! directories has an ACL, only that directory's owner and root get access through `by-key`, and other users
+//! get EACCES.
+//!
+//! If a key had no usable path because of a conflict, its ordinary path works as soon as the conflicting file
+//! or directory is removed. But readdir goes on listing that key in `by-key`, and not in its own directory,
+//! until the key is replaced or the store restarts.
+//!
+//! An encoded name can be longer than the kernel allows for a name, which is 4,095 bytes (1,024 bytes before
+//! Linux 6.15). Programs cannot reach such a key, but fencefs still counts it, evicts it and deletes it in a
+//! removal. readdir does not list names that are longer than 3,944 bytes.
+
+use std::borrow::Cow;
+
+use fuser::{FileAttr, FileType};
+
+use super::AccessControl;
+use super::entry::{NamedEntry, RequestName};
+use super::permissions::require;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
+use crate::fuse::reply::{self, TimedAttr};
+use crate::fuse::writes::EntryName;
+use crate::key::Key;
+use crate::os::Attr;
+use crate::os::access::{SEARCH, WRITE};
+use crate::percent;
+use crate::store::NodeId;
+
+/// Longest name that is listed: with its attributes it still fits the smallest buffer that the kernel offers, one page.
+/// A longer one would end the listing.
+const MAX_LISTED_BYTES: usize = 3944;
+
+/// The name under which a key is listed, unless that is too long.
+pub(crate) fn listed_name(key: &[u8]) -> Option<Cow<'_, [u8]>> {
+    Some(percent::encode_entry(key).into_bytes())
+        .filter(|name| name.len() <= MAX_LISTED_BYTES)
+        .map(Cow::Owned)
+}
+
+fn no_name() -> Error {
+    Error::new(Kind::NotFound, "no key has this name")
+}
+
+impl AccessControl {
+    /// The entry that a change is about; [`Kind::NotPermitted`] where there is none to be changed.
+    pub(crate) fn named(&self, who: Caller, name: &RequestName) -> Result<NamedEntry> {
+        Ok(match self.inodes.inode(name.parent) {
+            Inode::Virtual(v) if v.is_by_key() => {
+                NamedEntry { at: self.entry_by_key(who, v, &name.name, SEARCH | WRITE)?, by_key: true }
+            }
+            _ => NamedEntry { at: self.named_by_path(name)?, by_key: false },
+        })
+    }
+
+    /// The entry of a change that `by-key` does not offer.
+    pub(crate) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
+        let dir = self.inodes.node(*parent)?;
+        self.inodes.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
+    }
+
+    /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
+    pub(crate) fn entry_by_key(
+        &self,
+        who: Caller,
+        v: VirtualIno,
+        name: &[u8],
+        wants: u32,
+    ) -> Result<EntryName> {
+        let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
+        let key = Key::new(percent::decode_entry(name).ok_or_else(no_name)?)?;
+        let (dir, name) = self.store.tree().place_of_key(&tenant, &key)?;
+        if key.as_bytes().is_empty() && self.store.records().child(dir, &name).is_none() {
+            // Nobody makes that one: a name that is no encoding is a mistake, unless an import brought the empty key.
+            return Err(no_name());
+        }
+        self.may_enter(who, dir, wants).map(|()| EntryName::new(dir, name))
+    }
+
+    /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
+    /// judged by `by-key`'s mode.
+    pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
+        let (mut at, mut wants) = (self.store.tree().governing(dir), wants);
+        if self.store.records().is_tenant_dir(at) {
+            return Ok(());
+        }
+        let credentials = who.credentials();
+        while !self.store.records().is_tenant_dir(at) {
+            require(&credentials, wants, &self.view.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
+            (at, wants) = (self.store.tree().parent(at)?, SEARCH);
+        }
+        Ok(())
+    }
+
+    /// Refuses to move a key that has a path by its `by-key` name: the kernel would take the entry at the path for what it was.
+    pub(crate) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
+        let has_path = |it: &NamedEntry| it.by_key && self.store.tree().governing(it.at.dir) == it.at.dir;
+        let is_dir = |it: &NamedEntry| {
+            self.store.records().child(it.at.dir, &it.at.name).is_some_and(|id| self.store.records().is_directory(id))
+        };
+        if has_path(from) || has_path(to) {
+            return Err(Error::new(
+                Kind::CrossTenant,
+                "a key that has a path must be renamed by that path, not through by-key",
+            ));
+        }
+        if (from.by_key || to.by_key) && (is_dir(from) || is_dir(to)) {
+            return Err(Error::new(Kind::NotPermitted, "by-key can hold only values and symbolic links"));
+        }
+        Ok(())
+    }
+
+    /// Attributes of `by-key`: who may use the tenant's directory may use it.
+    pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
+        let above = self.tenant_of_scope(v).and_then(|tenant| {
+            let tenant = tenant.ok_or_else(no_name)?;
+            self.view.attr_of(self.store.tree().tenant_node(&tenant)?, Caller::new(0, 0, 0))
+        });
+        let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
+        let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
+        // The time of its last change is always now, so that the kernel never believes a listing that it kept.
+        reply::current(self.inodes.virtual_ino(v), FileType::Directory, attr)
+    }
+
+    /// The directory of the tenant's pathless keys.
+    pub(crate) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
+        self.store.tree().unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
+    }
+}

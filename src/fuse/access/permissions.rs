@@ -1,0 +1,152 @@
+//! Permissions that the kernel has not checked, and the permissions of new files.
+//!
+//! ACLs are kept as attributes of the record, since a directory's record is a file and could not hold a default ACL of its own.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use fuser::{FileAttr, FileType};
+
+use super::AccessControl;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::caller::Caller;
+use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::{EntryName, Flags};
+use crate::os::access::{Credentials, Guard};
+use crate::os::acl::Acl;
+use crate::os::{self, XattrMode};
+use crate::store::{NodeId, Owner, Staged};
+
+/// The attribute of a directory's record that keeps its default ACL.
+pub(crate) const KEPT_DEFAULT: &str = "user.fencefs.dacl";
+
+/// The mode that a caller asks for something new.
+#[derive(Clone, Copy)]
+pub(crate) struct NewMode {
+    pub(crate) mode: u32,
+    pub(crate) umask: u32,
+}
+
+/// Owner, mode and ACLs of something new.
+pub(crate) struct NewOwner {
+    pub(crate) owner: Owner,
+    access: Option<Acl>,
+    default: Option<Acl>,
+    /// The set-group-id bit of the directory above.
+    inherited_bits: u32,
+}
+
+impl NewOwner {
+    /// Has `stage` stage a new value for this owner, and gives that value its ACL.
+    pub(crate) fn stage(&self, stage: impl FnOnce(Owner) -> Result<Staged>) -> Result<Staged> {
+        let staged = stage(self.owner)?;
+        write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
+    }
+}
+
+pub(crate) fn read_acl(file: &File, name: &str) -> Result<Option<Acl>> {
+    os::xattr_get(file, name, MAX_VALUE_BYTES)?.map(|value| Acl::parse(&value)).transpose()
+}
+
+pub(crate) fn write_acl(file: &File, name: &str, acl: Option<&Acl>) -> Result<()> {
+    acl.map_or(Ok(()), |acl| os::xattr_set(file, name, &acl.encode(), XattrMode::Set))
+}
+
+/// What a node says of who may use it, as the kernel was told.
+pub(crate) fn guard<'a>(attr: &FileAttr, acl: Option<&'a Acl>) -> Guard<'a> {
+    let kind = if attr.kind == FileType::Directory { libc::S_IFDIR } else { libc::S_IFREG };
+    Guard { mode: kind | u32::from(attr.perm), uid: attr.uid, gid: attr.gid, acl }
+}
+
+/// Fails with EACCES unless `who` has the permissions that it `wants` on a node with these attributes and this ACL.
+pub(crate) fn require(who: &Credentials, wants: u32, attr: &FileAttr, acl: Option<Acl>) -> Result<()> {
+    if who.may(wants, guard(attr, acl.as_ref())) {
+        return Ok(());
+    }
+    Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow this access"))
+}
+
+impl AccessControl {
+    /// Owner and mode of something that the caller makes in a directory. A default ACL there takes the place of the umask.
+    pub(crate) fn new_owner(
+        &self,
+        who: Caller,
+        dir: NodeId,
+        NewMode { mode, umask }: NewMode,
+    ) -> Result<NewOwner> {
+        let dir = self.store.tree().governing(dir);
+        let gone = || Error::new(Kind::NotFound, "no such directory any more");
+        let above = self.store.tree().attr(dir)?.ok_or_else(gone)?.attr;
+        let (inherited_bits, default) = (above.mode & libc::S_ISGID, self.kept_acl(who, dir, KEPT_DEFAULT)?);
+        let (access, mode) =
+            default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
+        let gid = if inherited_bits == 0 { who.gid } else { above.gid };
+        let owner = Owner { mode: mode & 0o7777, uid: who.uid, gid };
+        Ok(NewOwner { owner, access, default, inherited_bits })
+    }
+
+    fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
+        let file = if self.store.disk().has_acls() { self.view.attributes(who, id)? } else { None };
+        file.map_or(Ok(None), |file| read_acl(&file, name))
+    }
+
+    /// The access list of a node, where its mode is not all that decides who may use it.
+    pub(crate) fn access_list(&self, who: Caller, id: NodeId) -> Result<Option<Acl>> {
+        self.kept_acl(who, id, KEPT_ACCESS)
+    }
+
+    /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
+    pub(crate) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
+        if who.credentials().may_take(guard(&self.view.attr_of(dir, who)?.attr, None), owner) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::NotPermitted, "the directory is sticky, and the file belongs to another user"))
+    }
+
+    /// Applies the sticky bit of `dir` to staged files, whose owner the kernel may not know.
+    pub(crate) fn check_sticky_staged(
+        &self,
+        who: Caller,
+        dir: NodeId,
+        staged: &[Arc<PendingWrite>],
+    ) -> Result<()> {
+        let Some(theirs) = staged.iter().find(|writing| !writing.is_opener(who)) else { return Ok(()) };
+        self.check_sticky(who, dir, self.view.written_attr(theirs.node, theirs)?.attr.uid)
+    }
+
+    /// Refuses an open of a node's `value` that ext4 would refuse. The kernel has checked another value's permissions, or none.
+    pub(crate) fn may_use(&self, who: Caller, id: NodeId, value: &File, flags: Flags) -> Result<()> {
+        self.may_access(&who.credentials(), id, value, os::stat(value)?, flags.wants())
+    }
+
+    /// The same for a caller that is identified already, and a `value` with the attributes `attr`.
+    pub(crate) fn may_access(
+        &self,
+        who: &Credentials,
+        id: NodeId,
+        value: &File,
+        attr: os::Attr,
+        wants: u32,
+    ) -> Result<()> {
+        let attr = self.view.value_attr(id, attr, true);
+        let acl = if self.store.disk().has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
+        require(who, wants, &attr, acl)
+    }
+
+    /// Makes a directory for thread `tid`.
+    pub(crate) fn make_dir(&self, new: &NewOwner, tid: u32, at: &EntryName) -> Result<NodeId> {
+        let mode = new.owner.mode | new.inherited_bits;
+        let owner = Owner { mode: mode | self.group_bits(at.dir, mode)?, ..new.owner };
+        let id = self.store.namespace().make_dir_for(tid, at.dir, &at.name, owner)?;
+        step!("mkdir.unnoted");
+        if new.default.is_some() {
+            let access = new.access.clone().map(|acl| acl.with_mode(owner.mode));
+            self.store.attributes().change_attributes(id, |file| {
+                write_acl(file, KEPT_ACCESS, access.as_ref())?;
+                write_acl(file, KEPT_DEFAULT, new.default.as_ref())
+            })?;
+        }
+        Ok(id)
+    }
+}

@@ -1,0 +1,100 @@
+//! The two ways to a retention: the attribute `user.fencefs.retain` of one file, and the ioctl on `by-key` for a whole prompt.
+
+use super::AttributeEditor;
+use crate::control::permission::read_only;
+use crate::control::retain_ioctl::RetainBatch;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::access::batch_caller::BatchCaller;
+use crate::fuse::access::permissions::require;
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
+use crate::fuse::scheduler::schedule::repeat;
+use crate::os;
+use crate::os::access::{READ, WRITE};
+use crate::store::NodeId;
+use crate::store::lifetimes::retention::UNTIL_XATTR;
+
+impl AttributeEditor {
+    /// The seconds that a file's retention has left, if it has one.
+    pub(super) fn retention(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
+        let key = self.view.key_of(who, id);
+        let file = self.view.subject(who, key).file();
+        file.map_or_else(
+            || Ok(self.store.lifetimes().retention(key)),
+            |file| self.store.lifetimes().retention_of(&file),
+        )
+    }
+
+    /// Retains a file for `seconds`. 0 ends its retention.
+    pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
+        self.view
+            .subject_to_change(who, id)?
+            .change_attribute(UNTIL_XATTR, |file| self.store.lifetimes().set_retention_of(file, seconds))
+            .unwrap_or_else(|| self.store.attributes().set_retention(id, seconds))?;
+        // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
+        let file = if self.view.written_for(id).is_empty() { None } else { self.view.attributes(who, id)? };
+        let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();
+        self.share_attribute(who, id, UNTIL_XATTR, until.as_deref())
+    }
+
+    /// `FENCEFS_IOC_RETAIN` on the directory `by_key`. Returns the argument with the results.
+    pub(crate) fn retain_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
+        let batch = RetainBatch::parse(argument)?;
+        // Engines make this call too often to read the table of mounts each time.
+        if self.access.began_read_only() && self.access.is_read_only() {
+            return Err(read_only());
+        }
+        let tenant = self.access.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        let caller = BatchCaller::new(who, tenant);
+        let mut errno = 0;
+        Ok(batch.answer(batch.keys.iter().map(|key| {
+            // A prompt's later keys are useless without the one that did not fit.
+            if errno != libc::EDQUOT {
+                errno = match repeat(|| self.retain_key(&caller, key, batch.seconds)) {
+                    Ok(()) => 0,
+                    // The key was deleted meanwhile, or a removal is about to delete it.
+                    Err(e) if matches!(e.kind(), Kind::Stale | Kind::Busy) => libc::ENOENT,
+                    Err(e) => e.errno(),
+                };
+            }
+            errno
+        })))
+    }
+
+    /// Needs the permissions that the kernel asks of whoever sets the attribute.
+    fn retain_key(&self, caller: &BatchCaller, key: &[u8], seconds: u32) -> Result<()> {
+        let who = caller.who;
+        let id = self.access.node_in_batch(caller, key)?;
+        if seconds > 0 && self.prolong_retention(caller, id, seconds)? {
+            return Ok(());
+        }
+        let attr = self.view.attr_of(id, who)?.attr;
+        if attr.kind != fuser::FileType::RegularFile {
+            return Err(Error::no_key());
+        }
+        require(&caller.credentials, WRITE, &attr, self.access.access_list(who, id)?)?;
+        self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
+        // The short way notes the caller as a reader. If it fails, the next touch reads the record instead.
+        if seconds > 0
+            && let Err(e) = self.prolong_retention(caller, id, 0)
+        {
+            log::debug!("cannot check who may read a retained key: {e}");
+        }
+        Ok(())
+    }
+
+    /// The short way for a key that is retained already, as most keys of a chat's next turn are. Returns whether
+    /// nothing is left to do: a value that is being written under the key's name needs the deadline too.
+    fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
+        let is_plain = || self.view.written_for(id).is_empty();
+        let may_write = |file: &_, attr| {
+            if self.access.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
+                return self.access.may_access(&caller.credentials, id, file, attr, WRITE);
+            }
+            // A chat's turn also touches its keys, which then needs no second look at their records.
+            self.store.lifetimes().set_known_reader(id, Some(&caller.credentials));
+            Ok(())
+        };
+        Ok(is_plain() && self.store.attributes().prolong_retention(id, seconds.into(), may_write)? && is_plain())
+    }
+}

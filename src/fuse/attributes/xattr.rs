@@ -1,0 +1,349 @@
+//! Extended attributes: the user's own, what fencefs tells of a key, and POSIX ACLs.
+//!
+//! `user.fencefs.*` is the project's and never listed: `digest`, `tenant`, `epoch`, `path`, `pin` and `retain` are answered from the
+//! index, `ttl` from the record.
+//!
+//! # Extended attributes (docs/reference/files.md)
+//!
+//! [File semantics](../semantics.md#attributes) says what the attributes of fencefs mean.
+//!
+//! - Only a process that is writing a file can set its `user.fencefs.epoch`. Others get EPERM.
+//! - Setting `user.fencefs.pin` to anything but 0 or 1 fails with EINVAL. It reads as 0 for a key that is
+//!   retained but has no permanent pin.
+//! - `user.fencefs.retain` takes a decimal number of seconds. Setting it to 0, or removing it, ends the
+//!   retention. Reading it fails with ENODATA if the key is not retained.
+//! - `user.fencefs.ttl` takes a decimal number of seconds. Reading it gives the number that was set, not the
+//!   time that is left.
+//! - Setting any other `user.fencefs.*` attribute of a key fails with EPERM.
+//! - Other `user.*` attributes and POSIX ACLs are stored as on ext4. On the root of the mount and on a
+//!   tenant's directory they fail with EOPNOTSUPP.
+//! - Setting a `trusted.*` or `security.*` attribute fails with EOPNOTSUPP, and reading one fails with
+//!   ENODATA.
+//!
+//! If the store is on ext4, a key's name and all its attributes must fit together in one block of the
+//! filesystem. An attribute that does not fit fails with ENOSPC.
+
+use std::ffi::OsStr;
+use std::sync::Arc;
+
+use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
+
+use super::AttributeEditor;
+use super::setattr::UNCHANGED;
+use crate::control::stand_in::Attribute;
+use crate::error::{Error, Kind, Result};
+use crate::format::layout::GROUP_DIRECTORIES;
+use crate::fuse::Inode;
+use crate::fuse::access::permissions::KEPT_DEFAULT;
+use crate::fuse::access::set_id;
+use crate::fuse::caller::Caller;
+use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::scheduler::schedule::Plan;
+use crate::key::Epoch;
+use crate::os::acl::Acl;
+use crate::os::{self, XattrMode};
+use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
+use crate::store::lifetimes::ttl;
+use crate::store::attributes::change::PIN;
+use crate::store::{NodeId, ROOT, SetAttr};
+
+const TTL: &str = "user.fencefs.ttl";
+const RETAIN: &str = "user.fencefs.retain";
+const ACL_ACCESS: &str = "system.posix_acl_access";
+const ACL_DEFAULT: &str = "system.posix_acl_default";
+
+/// The kind of an attribute, for the stand-in's table.
+pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> Attribute {
+    match name.to_str().unwrap_or_default() {
+        PIN => Attribute::Pin,
+        RETAIN => Attribute::Retention,
+        "user.fencefs.epoch" => Attribute::Epoch,
+        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES | GROUP_DIRECTORIES => Attribute::Setting,
+        _ => Attribute::Other,
+    }
+}
+
+fn unset() -> Error {
+    Error::new(Kind::NoAttribute, "no such attribute")
+}
+
+fn not_ours_to_set() -> Error {
+    Error::new(Kind::NotPermitted, "the attributes user.fencefs.* are read-only, except pin, retain and ttl")
+}
+
+fn is_ours(name: &str) -> bool {
+    name == "user.fencefs" || name.starts_with("user.fencefs.")
+}
+
+fn parse_switch(name: &str, value: &[u8]) -> Result<bool> {
+    match value {
+        b"1" => Ok(true),
+        b"0" => Ok(false),
+        _ => Err(Error::new(Kind::Invalid, format!("{name} must be 0 or 1"))),
+    }
+}
+
+fn parse_seconds(name: &str, value: &[u8]) -> Result<u64> {
+    let invalid = || Error::new(Kind::Invalid, format!("{name} must be a decimal number of seconds"));
+    ttl::parse_own(value).ok_or_else(invalid)
+}
+
+impl AttributeEditor {
+    /// GETXATTR, or LISTXATTR without a `name`.
+    pub(crate) fn getxattr(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+        name: Option<&[u8]>,
+        size: u32,
+        reply: ReplyXattr,
+    ) {
+        let answer = move |_: &Arc<Self>, reply: ReplyXattr, value: Result<Vec<u8>>| match value {
+            Ok(v) if size == 0 => reply.size(v.len() as u32),
+            Ok(v) if v.len() > size as usize => reply.error(fuser::Errno::ERANGE),
+            Ok(v) => reply.data(&v),
+            Err(e) => reply.error(errno(&e)),
+        };
+        let Inode::Node(id) = self.inodes.inode(ino) else {
+            return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(unset));
+        };
+        let name = name.map(Box::<[u8]>::from);
+        let run = move |editor: &Arc<Self>, _: &_| {
+            name.as_ref().map_or_else(|| editor.xattr_names(who, id), |name| editor.xattr(who, id, name))
+        };
+        // The record of a directory may have to be made first.
+        self.scheduler.schedule_on_node(
+            self,
+            who,
+            id,
+            Plan { waits: true, ..Plan::READ },
+            reply,
+            run,
+            answer,
+        );
+    }
+
+    /// Runs a SETXATTR or REMOVEXATTR.
+    pub(crate) fn change_xattr(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+        reply: ReplyEmpty,
+        change: impl Fn(&Self, NodeId) -> Result<()> + Send + 'static,
+    ) {
+        let id = match self.inodes.node(ino) {
+            Ok(id) => id,
+            Err(e) => return reply.answer(Err(e)),
+        };
+        let run = move |editor: &Arc<Self>, _: &_| editor.change_key(who, id, |id| change(editor, id));
+        let answer = move |editor: &Arc<Self>, reply: ReplyEmpty, done: Result<()>| {
+            reply.answer(done.inspect(|()| editor.tickets.end_retry(who)));
+        };
+        self.scheduler.schedule_on_node(
+            self,
+            who,
+            id,
+            Plan::change(self.store.reader().is_cold(id)),
+            reply,
+            run,
+            answer,
+        );
+    }
+
+    /// Whether a node is the root or a tenant's directory, which have no record.
+    pub(super) fn is_top(&self, id: NodeId) -> bool {
+        id == ROOT || self.store.records().is_tenant_dir(id)
+    }
+
+    fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
+        let name = std::str::from_utf8(name).map_err(|_| unset())?;
+        let file = || self.view.attributes(who, id)?.ok_or_else(unset);
+        let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(unset);
+        let text = match name {
+            ACL_ACCESS if self.store.disk().has_acls() => return kept(KEPT_ACCESS),
+            ACL_DEFAULT if self.store.disk().has_acls() => return kept(KEPT_DEFAULT),
+            _ if name.starts_with("user.") && !is_ours(name) => return kept(name),
+            KEEP_DIRECTORIES if self.store.records().is_tenant_dir(id) => {
+                u8::from(self.store.attributes().keeps_directories(id)?).to_string()
+            }
+            GROUP_DIRECTORIES if self.store.records().is_tenant_dir(id) => return self.access.group_directories(id),
+            _ if self.is_top(id) => return Err(unset()),
+            TTL if !self.store.records().is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
+            PIN => self.store.tree().identity(id).map(|_| u8::from(self.store.records().is_pinned(id)))?.to_string(),
+            RETAIN => self.retention(who, id)?.ok_or_else(unset)?.to_string(),
+            "user.fencefs.digest" => self.store.tree().identity(id)?.digest.to_string(),
+            "user.fencefs.tenant" => self.store.tree().identity(id)?.tenant.to_string(),
+            "user.fencefs.epoch" => self
+                .store
+                .tree().identity(id)
+                .map(|it| self.store.storage().shown_epoch(&it.tenant, it.epoch))?
+                .to_string(),
+            "user.fencefs.path" => {
+                self.store.tree().identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
+            }
+            _ => return Err(unset()),
+        };
+        Ok(text.into_bytes())
+    }
+
+    /// The names of the user's attributes and of ACLs, each ended by a NUL.
+    fn xattr_names(&self, who: Caller, id: NodeId) -> Result<Vec<u8>> {
+        let Some(file) = self.view.attributes(who, id)? else { return Ok(Vec::new()) };
+        let names = os::xattr_list(&*file)?;
+        let shown = names.iter().filter_map(|name| match name.as_str() {
+            KEPT_ACCESS => Some(ACL_ACCESS),
+            KEPT_DEFAULT => Some(ACL_DEFAULT),
+            name => (name.starts_with("user.") && !is_ours(name)).then_some(name),
+        });
+        Ok(shown.flat_map(|name| name.bytes().chain([0])).collect())
+    }
+
+    /// SETXATTR.
+    pub(crate) fn setxattr(
+        &self,
+        who: Caller,
+        id: NodeId,
+        name: &[u8],
+        value: &[u8],
+        flags: i32,
+    ) -> Result<()> {
+        let subject = self.view.subject_to_change(who, id)?;
+        let name = std::str::from_utf8(name)
+            .map_err(|_| Error::new(Kind::Invalid, "attribute names must be UTF-8"))?;
+        let mode = match flags {
+            libc::XATTR_CREATE => XattrMode::Create,
+            libc::XATTR_REPLACE => XattrMode::Replace,
+            _ => XattrMode::Set,
+        };
+        match name {
+            ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
+            KEEP_DIRECTORIES => self.store.attributes().set_keeps_directories(id, parse_switch(name, value)?),
+            GROUP_DIRECTORIES if self.store.records().is_tenant_dir(id) => self.access.set_group_directories(id, value),
+            "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
+            PIN => {
+                let pinned = parse_switch(name, value)?;
+                // Before the change, which a publication would otherwise replace by the key's pin.
+                self.share_attribute(who, id, PIN, None)?;
+                let Subject::Staged(writing) = subject else { return self.store.attributes().set_pinned(id, pinned) };
+                writing.integrity.set_own_attribute(PIN, true);
+                if !pinned {
+                    self.set_retention(who, id, 0)?;
+                }
+                let staged = writing.unless_published(|staged| staged.pinned = pinned);
+                staged.map_or_else(|| self.store.attributes().set_pinned(writing.node, pinned), Ok)
+            }
+            RETAIN => self.set_retention(who, id, parse_seconds(name, value)?),
+            TTL => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
+            _ if is_ours(name) => Err(not_ours_to_set()),
+            _ if name.starts_with("user.") => {
+                self.write_kept(id, subject, name, value, mode)?;
+                self.share_attribute(who, id, name, Some(value))
+            }
+            _ => Err(Error::new(Kind::Unsupported, "only user.* attributes and ACLs are supported")),
+        }
+    }
+
+    /// REMOVEXATTR.
+    pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
+        let subject = self.view.subject_to_change(who, id)?;
+        let name = std::str::from_utf8(name).map_err(|_| unset())?;
+        let remove = |subject, name| self.remove_kept(id, subject, name)?.then_some(()).ok_or_else(unset);
+        match name {
+            ACL_ACCESS => remove(subject, KEPT_ACCESS).and_then(|()| self.share_permissions(who, id)),
+            ACL_DEFAULT => remove(subject, KEPT_DEFAULT),
+            RETAIN => self.retention(who, id)?.ok_or_else(unset).and_then(|_| self.set_retention(who, id, 0)),
+            TTL => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(unset),
+            _ if is_ours(name) => Err(not_ours_to_set()),
+            _ if name.starts_with("user.") => {
+                remove(subject, name).and_then(|()| self.share_attribute(who, id, name, None))
+            }
+            _ => Err(unset()),
+        }
+    }
+
+    /// Changes the record of a key, under its tenant's fence; `None` if the node has no record.
+    fn change_record<T>(&self, id: NodeId, change: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+        if self.is_top(id) {
+            return Ok(None);
+        }
+        self.store.mover().migrate(id)?;
+        let home = self.store.records().tenant_epoch_of(id)?;
+        let _lease = home.fence.enter(home.epoch)?;
+        change().map(Some)
+    }
+
+    fn write_kept(
+        &self,
+        id: NodeId,
+        subject: Subject,
+        name: &str,
+        value: &[u8],
+        mode: XattrMode,
+    ) -> Result<()> {
+        let write = |file: &_| {
+            // Its publication counts the space.
+            self.store.writer().hold_room_for_record(id, file)?;
+            self.store.attributes().write_attribute(file, (name, value), mode)
+        };
+        subject.change_attribute(name, write).unwrap_or_else(|| {
+            let written = self.change_record(id, || self.store.attributes().set_key_attribute(id, (name, value), mode))?;
+            let why = "the root and tenant directories cannot have user attributes";
+            written.ok_or_else(|| Error::new(Kind::Unsupported, why))
+        })
+    }
+
+    /// Removes an attribute; whether it was there.
+    fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
+        let of_record = || self.store.attributes().change_attributes(id, |file| os::xattr_remove(file, name));
+        match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
+            Some(removed) => removed,
+            None => Ok(self.change_record(id, of_record)? == Some(true)),
+        }
+    }
+
+    fn set_acl(&self, who: Caller, id: NodeId, subject: Subject, name: &str, acl: &Acl) -> Result<()> {
+        if !self.is_top(id) {
+            self.store.disk().note_acls();
+        }
+        match name {
+            ACL_DEFAULT => return self.write_kept(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set),
+            _ if acl.is_trivial() && !self.is_top(id) => drop(self.remove_kept(id, subject, KEPT_ACCESS)?),
+            _ => self.write_kept(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
+        }
+        // The mode shows the ACL's owner, mask and others.
+        let attr = os::stat(&*self.view.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
+        let mode = set_id::shared_by(who, attr.mode, attr.gid) & 0o7000 | acl.to_mode_bits();
+        self.set_attributes(who, id, &SetAttr { mode: Some(mode), ..UNCHANGED })
+    }
+
+    /// Sets how long a key lives, 0 for as long as its tenant's do; whether it had a time of its own.
+    fn set_ttl(&self, who: Caller, id: NodeId, subject: Subject, seconds: u64) -> Result<bool> {
+        let seconds = Some(seconds).filter(|seconds| *seconds > 0);
+        let had = subject.change_attribute(TTL, |file| self.store.lifetimes().set_ttl_of(file, seconds));
+        let had = had.unwrap_or_else(|| self.store.attributes().set_ttl(id, seconds))?;
+        let text = seconds.map(|seconds| seconds.to_string());
+        self.share_attribute(who, id, TTL, text.as_deref().map(str::as_bytes)).map(|()| had)
+    }
+
+    /// A writer says under which epoch it took its work: if the tenant has moved on, its close fails.
+    fn expect_epoch(&self, id: NodeId, subject: Subject, value: &[u8]) -> Result<()> {
+        let epoch = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok()).map(Epoch);
+        let epoch =
+            epoch.ok_or_else(|| Error::new(Kind::Invalid, "user.fencefs.epoch must be a decimal number"))?;
+        match subject {
+            Subject::Staged(writing)
+                if writing.unless_published(|staged| staged.expect_epoch(epoch)).is_some() =>
+            {
+                Ok(())
+            }
+            Subject::Staged(writing) => self.store.tree().require_epoch(&writing.home, epoch),
+            // What is edited in place is visible as it happens: its writer is refused before it has done anything.
+            _ => {
+                let open =
+                    self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?;
+                self.store.tree().require_epoch(&open.home, epoch)
+            }
+        }
+    }
+}

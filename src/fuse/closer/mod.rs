@@ -1,0 +1,248 @@
+//! `FileCloser` decides what a close does with a written file.
+//! It owns no state.
+//! It may call the rooms `RequestScheduler` and `ValuePublisher`.
+//!
+//! The kernel sends FLUSH for each close(2), and RELEASE after the last one.
+
+use std::sync::Arc;
+
+use fuser::{FileHandle, ReplyEmpty};
+
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::kernel_cache::{KernelCache, Stale};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::{Handle, NO_FLUSH_BIT, OpenFileTable};
+use crate::fuse::publisher::ValuePublisher;
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::scheduler::RequestScheduler;
+use crate::fuse::scheduler::schedule::{Plan, Scheduled};
+use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
+use crate::os::{self, Attr};
+use crate::store::Store;
+use crate::workers::Workers;
+use crate::workers::pool::Work;
+
+/// Serves the closes of the values' descriptors.
+pub(super) struct FileCloser {
+    scheduler: Arc<RequestScheduler>,
+    publisher: Arc<ValuePublisher>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+    cache: Arc<KernelCache>,
+    store: Arc<Store>,
+}
+
+impl Scheduled for FileCloser {
+    fn scheduler(&self) -> &RequestScheduler {
+        &self.scheduler
+    }
+}
+
+impl FileCloser {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        cache: &Arc<KernelCache>,
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        publisher: &Arc<ValuePublisher>,
+        scheduler: &Arc<RequestScheduler>,
+    ) -> Arc<Self> {
+        Arc::new(FileCloser {
+            scheduler: Arc::clone(scheduler),
+            publisher: Arc::clone(publisher),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+            cache: Arc::clone(cache),
+            store: Arc::clone(store),
+        })
+    }
+
+    /// FLUSH: one close(2) of a descriptor.
+    pub(super) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
+        if fh.0 & NO_FLUSH_BIT != 0 {
+            return reply.ok();
+        }
+        let handle = match self.opens.require_handle(fh) {
+            Ok(handle) => handle,
+            // What was written for an earlier daemon was not published, and its writer must know.
+            Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
+        };
+        if let Err(e) = handle.admitted() {
+            // Its lock may be held through a publication that is about to fail as well.
+            let closer = Arc::clone(self);
+            return self.workers.run_as(Work::Free, move || {
+                handle.writing.iter().for_each(|writing| closer.publisher.discard(writing));
+                reply.error(errno(&e));
+            });
+        }
+        if let Some(Err(e)) = handle.edited().map(|id| self.store.editor().closes_edit(id, handle.file.awaited())) {
+            log::info!("an edit in place failed at its close: {e}");
+            self.publisher.note_put_edited(handle.open.node, Put::interrupted);
+            return reply.error(errno(&e));
+        }
+        let Some(writing) = handle.writing.clone() else {
+            handle.edits.inspect(|id| self.publisher.note_put_edited(*id, Put::closed));
+            if handle.edits.is_some() && self.publisher.always_syncs() {
+                let store = Arc::clone(&self.store);
+                return self.workers.run(move || {
+                    reply.answer(store.attributes().sync_value(handle.open.node, handle.file.awaited(), false))
+                });
+            }
+            return reply.ok();
+        };
+        let (value, attr, after) =
+            (Arc::clone(&writing), writing.attr(), self.scheduler.closing_beside(&writing));
+        let frees_room = writing.integrity.is_doomed() && !self.store.disk().has_ample_room();
+        let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
+        let run = move |closer: &Arc<Self>, _: &_| {
+            let refusal = closer.refusal_for_heir(who, &writing, &attr);
+            let flushed = closer.flush_write(who, handle.opened_by, &writing, &attr);
+            if frees_room {
+                writing.staged.lock().free_lost_room();
+            }
+            Ok((flushed?, refusal))
+        };
+        let answer =
+            move |closer: &Arc<Self>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
+                Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
+                Ok((stale, _)) => {
+                    closer.publisher.note_put_closed(&value, attr.size_bytes);
+                    let later = Arc::clone(closer);
+                    let answer = move || {
+                        later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
+                    };
+                    closer.cache.after_forgetting(stale, answer);
+                }
+                Err(e) => {
+                    log::info!("a value was not published: {e}");
+                    closer.publisher.fail(&value, &e);
+                    reply.error(errno(&e));
+                }
+            };
+        let work = if frees_room { Work::Free } else { Work::Change };
+        self.scheduler.schedule(self, Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
+    }
+
+    /// Why a staged value cannot be published as it is, if the closer has only inherited the descriptor. That
+    /// close decides nothing, but in `cat big > key` under dash it is the only one whose result is checked.
+    fn refusal_for_heir(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Option<Error> {
+        let process = self.opens.processes.of(who);
+        if writing.state(|w| w.is_opener(process) || w.is_deferred() || !w.is_staged_under_name()) {
+            return None;
+        }
+        if attr.size_bytes == 0 || writing.integrity.is_doomed() {
+            return writing.integrity.check_whole().err();
+        }
+        let at = writing.place();
+        self.store.writer().lack_of_room(&writing.home, writing.node, attr, self.store.records().child(at.dir, &at.name))
+    }
+
+    /// FLUSH of a value that had `attr` when the request came.
+    fn flush_write(
+        self: &Arc<Self>,
+        who: Caller,
+        opened_by: u32,
+        writing: &Arc<PendingWrite>,
+        attr: &Attr,
+    ) -> Result<Stale> {
+        if writing.state(Write::is_staged_under_name)
+            && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
+                == Action::Publish
+        {
+            writing.staged.lock().closed_bytes = Some(attr.size_bytes);
+            return if self.publisher.defer(writing, attr)? {
+                Ok(None)
+            } else {
+                self.publisher.publish(writing, true)
+            };
+        }
+        if writing.is_staged() {
+            return Ok(None);
+        }
+        writing.integrity.check_whole()?;
+        // What was written since the publication went in place, and a close makes it as durable.
+        if self.publisher.always_syncs() {
+            self.store.attributes().sync_value(writing.node, writing.file.awaited(), false)?;
+        }
+        // The sync that published it may not have waited for the kernel.
+        Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
+    }
+
+    fn flush_facts(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Flush {
+        let (process, closer) = (self.opens.processes.of(who), self.opens.processes.closer(who));
+        let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
+        if may_redirect {
+            // An io_uring may still hold the file.
+            writing.watch_exit(process);
+        }
+        let (signal, has_failed_call) = (closer.signal(), writing.integrity.has_failed_call());
+        let program =
+            (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.place().name));
+        let (program, content) = (program.flatten(), Content::from(attr));
+        Flush { process, opened_by, signal, program, content, has_failed_call }
+    }
+
+    /// Whether a close may take long: then it happens beside the event loop. `attr` is that of the handle's file, if known.
+    fn closes_slowly(&self, handle: &Handle, attr: Option<Attr>) -> bool {
+        let attr = || attr.unwrap_or_else(|| os::stat(&**handle.file.awaited()).unwrap_or_default());
+        let checksum = handle.writing.as_ref().and_then(|writing| writing.checksum.as_ref());
+        let is_read_back =
+            |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
+        let publishes_slowly = |writing: &PendingWrite| {
+            writing.state(|write| write.is_synced)
+                || self.store.quotas().must_evict_for(attr().allocated_bytes())
+                || self.store.horizon().is_behind_horizon(writing.begun)
+        };
+        self.publisher.always_syncs()
+            || self.store.reader().keeps_checksums() && is_read_back(attr().size_bytes)
+            || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
+    }
+
+    /// RELEASE: the last close of an open file.
+    pub(super) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
+        stall!("close.last");
+        let closer = Arc::clone(self);
+        self.release_handle(fh.0, move |stale| closer.cache.after_forgetting(stale, move || reply.ok()));
+    }
+
+    /// Ends a handle, and then tells `done` which entry the kernel must forget.
+    pub(super) fn release_handle(self: &Arc<Self>, number: u64, done: impl FnOnce(Stale) + Send + 'static) {
+        let Some(handle) = self.opens.take_handle(number) else { return done(None) };
+        // Only the last close of a value that no FLUSH has decided depends on its content.
+        let is_undecided = |write: &Write| write.is_staged() && !write.is_deferred();
+        let undecided = handle.writing.as_ref().filter(|writing| writing.state(is_undecided));
+        let attr = undecided.map(|writing| writing.attr());
+        let release = |writing: &Arc<PendingWrite>| {
+            writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
+        };
+        let action = handle.writing.as_ref().map_or(Action::Nothing, release);
+        if let Some(writing) = handle.writing.clone().filter(|_| action == Action::Keep) {
+            self.publisher.keep_released(&writing, handle);
+            return done(None);
+        }
+        if action == Action::Nothing && handle.edits.is_none() {
+            self.publisher.leave(&handle.open);
+            return done(None);
+        }
+        let is_slow = self.closes_slowly(&handle, attr);
+        if let Some(writing) =
+            handle.writing.clone().filter(|_| action == Action::Publish && !handle.replaces())
+        {
+            let value = Arc::clone(&writing);
+            let run = move |closer: &Arc<Self>, _: &_| closer.publisher.publish(&value, false);
+            let plan = Plan { waits: false, ..Plan::change(is_slow) };
+            return self.scheduler.schedule(self, plan, handle, run, move |closer, handle, published| {
+                done(closer.publisher.end_write(&writing, Some(&handle.open), published))
+            });
+        }
+        // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
+        let is_slow = is_slow || action == Action::Publish || !self.store.disk().has_ample_room();
+        let work = if action == Action::Publish { Work::Change } else { Work::Free };
+        let closer = Arc::clone(self);
+        let finish = move || closer.workers.pace().of(|| done(closer.publisher.finish(&handle, action)));
+        if is_slow || !self.workers.is_quick() { self.workers.run_as(work, finish) } else { finish() }
+    }
+}

@@ -1,0 +1,288 @@
+//! `DescriptorRevoker` stops the descriptors of a value that the write watch has discarded, if one of them
+//! can read it.
+//! It owns the aliases, and the route to the daemon's own mount.
+//! It may call the rooms `NodeView` and `LookupCounter`.
+//!
+//! With passthrough the kernel reads and writes without asking. The daemon has two means, and for both it must name the
+//! inode in a call on its own mount. It does so through an *alias*: a random name in `.fencefs` that exists for that call.
+//!
+//! - **Refuse writes.** After an inode's attributes were set, its next write asks for `security.capability`, and removes
+//!   that attribute if there is one. The daemon says that there is, and fails the removal, which fails the write with the
+//!   value's errno. Reads go on. This stops no write through a map, and ends with the daemon.
+//! - **Revoke.** A look-up that gives the inode another generation makes the kernel take it for bad, for good: every read
+//!   and write fails with EIO. Only then is the file truncated. This also works on an inode of an earlier daemon.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use fuser::{FileAttr, Generation, INodeNo};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+
+use crate::channels::threads::{CUT_OFF, HELD_THREADS};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::inodes::Inodes;
+use crate::fuse::lookup_counts::LookupCounter;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::reply::negative;
+use crate::key::RESERVED;
+use crate::os;
+use crate::os::device::Number;
+use crate::store::open_writes::StagedState;
+use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
+use crate::store::{NodeId, Store};
+use crate::sync::Mutex;
+use crate::workers::pool::Pool;
+
+/// The attribute that the kernel asks for before a write.
+pub(super) const CAPABILITY: &str = "security.capability";
+/// How many inodes are cut off at once. Each waits for the write that is under way.
+const AT_ONCE: usize = 16;
+/// The pause after an attempt that failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Means {
+    RefuseWrites,
+    Revoke,
+}
+
+/// The inode that an alias names, and what a call of the alias does to it.
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Node(NodeId, Means),
+    /// An inode that an earlier daemon gave to the kernel. It is revoked.
+    Earlier(INodeNo),
+}
+
+/// The aliases that exist, and the threads that call them.
+struct Aliases {
+    by_name: Mutex<HashMap<Box<[u8]>, Target>>,
+    pool: Pool,
+    mount: OnceLock<Arc<WeakMount>>,
+}
+
+tables!(Aliases { by_name, pool });
+
+impl Default for Aliases {
+    fn default() -> Self {
+        Aliases { by_name: Mutex::default(), pool: Pool::on_demand(CUT_OFF, AT_ONCE), mount: OnceLock::new() }
+    }
+}
+
+/// Lets the store list and cut off the descriptors of this mount. `connection` identifies a connection that outlives its daemons.
+pub(super) fn start(
+    revoker: &Arc<DescriptorRevoker>,
+    mountpoint: &Path,
+    device: &Arc<OwnedFd>,
+    connection: Option<u64>,
+) {
+    let directory = mountpoint.join(String::from_utf8_lossy(RESERVED).as_ref());
+    let mount = Arc::new(WeakMount {
+        revoker: Arc::downgrade(revoker),
+        directory,
+        device: Arc::downgrade(device),
+        connection,
+    });
+    revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
+    revoker.store.survivors().set_descriptors(mount.clone());
+    revoker.store.watch().on_discarded(Arc::new(move |id, state, is_room_needed| {
+        let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
+        mount.reach().is_some_and(|(revoker, route)| revoker.cut_off(id, state, means, route))
+    }));
+}
+
+/// The store's reference to the mount, which does not keep the mount alive.
+struct WeakMount {
+    revoker: Weak<DescriptorRevoker>,
+    directory: PathBuf,
+    device: Weak<OwnedFd>,
+    connection: Option<u64>,
+}
+
+impl WeakMount {
+    fn reach(&self) -> Option<(Arc<DescriptorRevoker>, Route)> {
+        let (revoker, device) = (self.revoker.upgrade()?, self.device.upgrade()?);
+        Some((revoker, Route { directory: self.directory.clone(), device }))
+    }
+}
+
+impl Descriptors for WeakMount {
+    fn open_files(&self) -> Vec<OpenFile> {
+        self.revoker.upgrade().map(|revoker| revoker.opens.with_passthrough()).unwrap_or_default()
+    }
+
+    fn holder(&self, id: NodeId) -> Option<Holder> {
+        Some(Holder { connection: self.connection?, inode: self.revoker.upgrade()?.inodes.number(id).0 })
+    }
+
+    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
+        let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
+        let Some((revoker, route)) = self.reach().filter(|_| is_ours) else {
+            return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
+        };
+        Arc::clone(&revoker).aliases.pool.run(move || {
+            let revoke = |holder: &Holder| revoker.call_alias(Target::Earlier(INodeNo(holder.inode)), &route);
+            done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
+        });
+    }
+}
+
+/// How the daemon reaches its own mount.
+struct Route {
+    directory: PathBuf,
+    device: Arc<OwnedFd>,
+}
+
+/// Cuts descriptors off, by calls on the daemon's own mount.
+pub(super) struct DescriptorRevoker {
+    aliases: Aliases,
+    view: Arc<NodeView>,
+    lookups: Arc<LookupCounter>,
+    opens: Arc<OpenFileTable>,
+    inodes: Arc<Inodes>,
+    store: Arc<Store>,
+}
+
+tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, store });
+
+impl DescriptorRevoker {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        inodes: &Arc<Inodes>,
+        opens: &Arc<OpenFileTable>,
+        lookups: &Arc<LookupCounter>,
+        view: &Arc<NodeView>,
+    ) -> Arc<Self> {
+        Arc::new(DescriptorRevoker {
+            aliases: Aliases::default(),
+            view: Arc::clone(view),
+            lookups: Arc::clone(lookups),
+            opens: Arc::clone(opens),
+            inodes: Arc::clone(inodes),
+            store: Arc::clone(store),
+        })
+    }
+
+    /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
+    fn cut_off(self: &Arc<Self>, id: NodeId, state: &Arc<StagedState>, means: Means, route: Route) -> bool {
+        let Some(open) = self.opens.node(id) else { return true };
+        let cut = &open.uses.cut;
+        cut.cause.get_or_init(|| Arc::clone(state));
+        // Without passthrough the daemon fails the reads itself.
+        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == Means::Revoke {
+            cut.is_revoked.store(true, Ordering::SeqCst);
+        }
+        let is_revoked = cut.is_revoked.load(Ordering::SeqCst);
+        let is_done =
+            is_revoked || means == Means::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
+        if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
+            return is_revoked;
+        }
+        let revoker = Arc::clone(self);
+        self.aliases.pool.run(move || {
+            let cut = &open.uses.cut;
+            match (revoker.call_alias(Target::Node(id, means), &route), means) {
+                (Ok(()), Means::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
+                (Ok(()), Means::Revoke) => {
+                    log::warn!(
+                        "a discarded value of tenant {} is emptied because its room is needed; the programs that have \
+                         it open get EIO",
+                        open.home.tenant
+                    );
+                    cut.is_revoked.store(true, Ordering::SeqCst);
+                }
+                (Err(e), _) => {
+                    if !cut.has_failed.swap(true, Ordering::SeqCst) {
+                        log::warn!("cannot stop a writer of tenant {}, whose file may go on growing: {e}", open.home.tenant);
+                    }
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+            }
+            cut.is_under_way.store(false, Ordering::SeqCst);
+        });
+        false
+    }
+
+    fn call_alias(&self, target: Target, route: &Route) -> Result<()> {
+        let name = uuid::Uuid::new_v4().simple().to_string();
+        let path = route.directory.join(&name);
+        self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
+        let called = apart(route, None, || match target {
+            Target::Node(_, Means::RefuseWrites) => {
+                let [last_access, last_modification] =
+                    [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
+                let times = Timestamps { last_access, last_modification };
+                rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
+            }
+            Target::Node(_, Means::Revoke) => rustix::fs::lstat(&path).map(drop),
+            // This asks for no attributes, which only the earlier daemon knew.
+            Target::Earlier(_) => {
+                rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
+            }
+        });
+        self.aliases.by_name.lock().remove(name.as_bytes());
+        // A look-up that fails makes the kernel drop the alias.
+        drop(apart(route, None, || rustix::fs::lstat(&path).map(drop)));
+        called
+    }
+
+    /// Makes a call on the path of the daemon's own `.fencefs`. Of the daemon's descriptors it can use only `kept`.
+    pub(super) fn call_own_mount(
+        &self,
+        kept: BorrowedFd<'_>,
+        call: impl FnOnce(&Path) -> rustix::io::Result<()> + Send,
+    ) -> Result<()> {
+        let (_, route) =
+            self.aliases.mount.get().and_then(|mount| mount.reach()).ok_or_else(Error::no_key)?;
+        apart(&route, Some(Number::of(kept)), || call(&route.directory))
+    }
+
+    /// The attributes and the generation that answer the LOOKUP of a name in `.fencefs`, if that is an alias.
+    pub(super) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
+        let target = *self.aliases.by_name.lock().get(name)?;
+        let (id, means) = match target {
+            Target::Node(id, means) => (id, means),
+            Target::Earlier(ino) => return Some(Ok((FileAttr { ino, ..negative() }, Generation(1)))),
+        };
+        let attr = || {
+            let open = self.opens.node(id).ok_or_else(Error::no_key)?;
+            Ok(self.view.value_attr(id, os::stat(&**open.file.awaited())?, self.store.tree().is_named(id)))
+        };
+        Some(
+            self.lookups
+                .with_lookup(id, attr)
+                .map(|attr| (attr, Generation((means == Means::Revoke).into()))),
+        )
+    }
+
+    /// The error for the next passthrough write of an inode, if that is to fail.
+    pub(super) fn write_refusal(&self, ino: INodeNo) -> Option<Error> {
+        let open = self.opens.node(self.inodes.node_or_nowhere(ino)).filter(|open| open.backing.is_some())?;
+        open.uses.cut.cause.get().map(|state| state.error())
+    }
+}
+
+/// Makes a call on the daemon's own mount, from a thread that holds none of its descriptors: a dying daemon must not wait
+/// for its own answer.
+fn apart(
+    route: &Route,
+    kept: Option<Number>,
+    call: impl FnOnce() -> rustix::io::Result<()> + Send,
+) -> Result<()> {
+    let failed = |e| Error::os(format!("cannot reach the mount at {}", route.directory.display()), e);
+    let device = Number::of(route.device.as_fd());
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name(HELD_THREADS.to_owned());
+        let running = thread
+            .spawn_scoped(scope, || device.part_keeping(kept.unwrap_or(device)).map(|()| call()))
+            .map_err(failed)?;
+        let called =
+            running.join().map_err(|_| Error::new(Kind::Io(libc::EIO), "a thread has panicked"))??;
+        called.map_err(|e| failed(e.into()))
+    })
+}

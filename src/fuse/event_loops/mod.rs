@@ -1,0 +1,159 @@
+//! `EventLoops` starts one more event loop whenever all of them wait for the disk.
+//! It owns the descriptors of the added loops.
+//! It calls no other room.
+//!
+//! An event loop serves one request after another, and most of them touch the disk. One that hangs would keep the mount
+//! from answering anybody, even from memory. So the timer checks each second whether a loop is free. If none is, and no request has
+//! come through since the last check, it starts another loop on the same connection. An added loop stays: it costs a descriptor and a stack.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::{Config, Filesystem, Session, SessionACL};
+
+use crate::error::{Error, Result};
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::takeover::gate::Gate;
+use crate::os::device::Number;
+use crate::sync::spawn;
+use crate::workers::busy_poll::has_unread_request;
+use crate::workers::{Workers, proc_task};
+
+/// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The most event loops that are added to those of the start.
+const MOST_ADDED: usize = 64;
+
+/// The event loops that a mount starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Loops {
+    pub(super) all: usize,
+    /// So many never stand by (`workers/standby.rs`).
+    pub(super) least: usize,
+}
+
+impl Loops {
+    /// `wanted` is `--event-loops`. Where the daemon `copies` every byte, several loops pay for a single client too.
+    pub(super) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> Loops {
+        let least = if copies { processors.clamp(2, 4) } else { 1 };
+        // The clients need processors too, and beyond 16 loops the locks are the limit.
+        let all = wanted.unwrap_or((processors / 4).clamp(2, 16).max(least));
+        Loops { all, least: least.min(all) }
+    }
+}
+
+/// The event loops that were added to those of the start.
+pub(super) struct EventLoops {
+    /// The descriptors that added event loops read from.
+    added: parking_lot::Mutex<Vec<Number>>,
+    gate: Arc<Gate>,
+    opens: Arc<OpenFileTable>,
+    workers: Arc<Workers>,
+}
+
+tables!(EventLoops { added } except { gate, opens, workers });
+
+impl EventLoops {
+    pub(super) fn new(workers: &Arc<Workers>, opens: &Arc<OpenFileTable>, gate: &Arc<Gate>) -> Arc<Self> {
+        Arc::new(EventLoops {
+            added: Default::default(),
+            gate: Arc::clone(gate),
+            opens: Arc::clone(opens),
+            workers: Arc::clone(workers),
+        })
+    }
+
+    /// The descriptors that added event loops read from.
+    pub(super) fn added(&self) -> Vec<Number> {
+        self.added.lock().clone()
+    }
+}
+
+/// Starts the checks. They end with the mount. `handlers` makes what a new loop calls, for as long as the mount serves.
+pub(super) fn start<F: Filesystem>(
+    event_loops: &Arc<EventLoops>,
+    handlers: impl Fn() -> Option<F> + Send + 'static,
+    device: Arc<OwnedFd>,
+    acl: SessionACL,
+) {
+    event_loops.workers.connect(&device);
+    let (weak, mut served, mut was_busy) = (Arc::downgrade(event_loops), 0, false);
+    event_loops.workers.timer().repeat(move || {
+        let event_loops = weak.upgrade()?;
+        let before = std::mem::replace(&mut served, event_loops.workers.requests());
+        if served == before {
+            event_loops.opens.processes.forget_writers();
+        }
+        crate::os::direct::free_unused_buffers(Instant::now());
+        // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
+        let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
+        let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_free(&event_loops);
+        if is_busy && was_busy && served == before && event_loops.added.lock().len() < MOST_ADDED {
+            log::warn!("every event loop waits for the disk: one more is started");
+            // Or the next change would hold the new loop, and each waiting client would cost another second.
+            event_loops.workers.pace().note_wait();
+            if let Err(e) = add_loop(&event_loops, handlers()?, &device, acl) {
+                log::error!("no event loop is free, and none can be added: {e}");
+            }
+        }
+        was_busy = is_busy;
+        Some(LOOK)
+    });
+}
+
+/// Whether an event loop is free or will be once it has a processor, or there is none any more.
+fn is_any_free(event_loops: &EventLoops) -> bool {
+    let loops = proc_task::event_loops();
+    loops.is_empty() || loops.iter().any(|one| event_loops.workers.standby().has(one) || !one.is_held_up())
+}
+
+/// The library wants to be greeted as by the kernel, which has done that once.
+fn add_loop(
+    event_loops: &EventLoops,
+    handlers: impl Filesystem,
+    device: &OwnedFd,
+    acl: SessionACL,
+) -> Result<()> {
+    let failed = |e| Error::os("cannot start an event loop", e);
+    let (kernel, ours) = UnixDatagram::pair().map_err(failed)?;
+    kernel.send(&greeting()).map_err(failed)?;
+    let session = Session::from_fd(handlers, ours.into(), acl, Config::default());
+    let session = session.map_err(failed)?;
+    let read = Number::of(session.as_fd());
+    read.becomes(device.as_fd())?;
+    event_loops.added.lock().push(read);
+    spawn("fencefs-session", move || {
+        if let Err(e) = session.run() {
+            log::info!("an event loop that was added has ended: {e}");
+        }
+    })
+}
+
+/// An INIT: length, operation, number, inode, user, group, process, padding; version, read-ahead, flags, nothing.
+fn greeting() -> [u8; 104] {
+    let mut message = [0; 104];
+    let numbers = [(0, 104_u32), (4, 26), (8, 1), (40, 7), (44, 31), (48, 1 << 17)];
+    for (at, number) in numbers {
+        message[at..at + 4].copy_from_slice(&number.to_ne_bytes());
+    }
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_loops_follows_the_processors_unless_it_is_given() {
+        let loops = |wanted, processors, copies| {
+            let Loops { all, least } = Loops::new(wanted, processors, copies);
+            (all, least)
+        };
+        assert_eq!([1, 8, 32, 200].map(|n| loops(None, n, false)), [(2, 1), (2, 1), (8, 1), (16, 1)]);
+        assert_eq!([1, 8, 32].map(|n| loops(None, n, true)), [(2, 2), (4, 4), (8, 4)]);
+        assert_eq!([loops(Some(1), 200, true), loops(Some(8), 2, false)], [(1, 1), (8, 1)]);
+    }
+}

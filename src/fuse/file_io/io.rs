@@ -1,0 +1,258 @@
+//! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
+//!
+//! # Reads and writes (docs/reference/files.md)
+//!
+//! - fallocate can allocate space, punch holes and zero ranges, if the store's filesystem can. Its other
+//!   modes fail with EOPNOTSUPP, because FUSE does not pass them on.
+//! - If a new value is written with [O_DIRECT](../semantics.md#o_direct) under `--direct-io lenient`, the
+//!   daemon writes whole blocks directly to the disk, and writes the partial blocks at either end through the
+//!   page cache. The same applies when an existing value is opened with O_WRONLY.
+//! - O_DIRECT works with any alignment where the daemon does the reading or writing, for example with
+//!   `--passthrough off`.
+//!
+//! The kernel does not pass every call on to the file behind a passthrough descriptor:
+//!
+//! - O_DIRECT and O_APPEND stay as they were at the open, even if the program changes them with
+//!   `fcntl(F_SETFL)`. For example, `dd oflag=direct` switches O_DIRECT off to write an unaligned last block.
+//!   With `--direct-io native` that switch has no effect, so the last write fails.
+//! - `posix_fadvise` does not reach the value's file in the store, so POSIX_FADV_DONTNEED drops nothing from
+//!   the page cache.
+//!
+//! Two more rules apply on a mount without passthrough, where the daemon carries out all reads and writes:
+//!
+//! - While a file is open for writing in place, reads of that file bypass the page cache, so that they see
+//!   the latest write. This needs Linux 6.6.
+//! - If a shared memory map and write(2) change the same page at the same time, fencefs merges both changes.
+//!   It can do so for the 16,384 most recently used pages.
+
+use std::fs::File;
+use std::ops::{Deref, Range};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use fuser::FileHandle;
+
+use super::FileIo;
+use crate::at_once::may_wait;
+use crate::error::{Error, Kind, Result};
+use crate::format::legacy::Span;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::table::Handle;
+use crate::fuse::writes::state::Event;
+use crate::os::direct::{self, AlignedBuffer};
+use crate::os::{self};
+use crate::store::space::growth::Allocation;
+
+const WHOLE: Range<u64> = 0..u64::MAX;
+
+/// The file that a handle reads, and where in it an attached value is.
+struct Content {
+    file: Arc<File>,
+    span: Option<Span>,
+}
+
+impl Content {
+    /// Where a part of the value is in the file; never beyond the value.
+    fn span_of(&self, offset: u64, bytes: u64) -> Span {
+        self.span.map_or(Span { offset, bytes }, |span| {
+            let from = offset.min(span.bytes);
+            Span { offset: span.offset + from, bytes: bytes.min(span.bytes - from) }
+        })
+    }
+}
+
+impl FileIo {
+    /// The content of a handle, for a use of `range`.
+    fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
+        let own = handle.file.to_read(range)?;
+        let span = handle.open.span.filter(|_| handle.only_reads());
+        let moved = if span.is_some() { self.view.moved(&handle.open)? } else { None };
+        let file = Arc::clone(moved.unwrap_or(own));
+        Ok(Content { file, span: span.filter(|_| moved.is_none()) })
+    }
+
+    /// READ through the page cache of the store's filesystem.
+    pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
+        let pages = &handle.open.uses.cached_pages;
+        let tracked =
+            fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
+        // The lock is kept through the read only where a write can race with it.
+        let is_written = || handle.replaces() || handle.open.is_written();
+        let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
+        let content = self.content(handle, &(offset..offset.saturating_add(size.into())))?;
+        let span = content.span_of(offset, size.into());
+        let data = self.deliver(handle, os::read_range(&content.file, span.offset, span.bytes as usize)?)?;
+        if let Some(mut tracked) = tracked {
+            // Once a replacement is published, others write it through its new inode, unseen here.
+            let copy = handle.replaces().then_some(data.as_slice());
+            self.opens.mapped.note_fill(&mut tracked, offset, size as usize, copy);
+            let is_own =
+                |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
+            for writing in self.view.writes_on(handle.open.node) {
+                // A second map finds these pages without a READ.
+                if is_own(&writing) || writing.state(|write| write.is_read_write) {
+                    writing.step(Event::Mapped);
+                }
+            }
+        }
+        Ok(data)
+    }
+
+    /// Reads a range of a value past the page cache.
+    pub(super) fn read_from_disk(&self, handle: &Handle, range: &Range<u64>) -> Result<AlignedBuffer> {
+        let content = self.content(handle, range)?;
+        let span = content.span_of(range.start, range.end - range.start);
+        let data = direct::read_at(&content.file, span.offset, span.bytes as usize);
+        data.map_err(|e| Error::os("cannot read a value", e))
+    }
+
+    /// The last step of every READ. It checks that the data may be given out, and counts it.
+    pub(super) fn deliver<T: Deref<Target = [u8]>>(&self, handle: &Handle, data: T) -> Result<T> {
+        // Checked after the read: the watch marks a value before it truncates it.
+        handle.check_whole()?;
+        self.keeps_edit(handle)?;
+        self.store.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        Ok(data)
+    }
+
+    /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
+    /// because the reply to another process's create resets the length. If this calls `answer_early`, an error only fails the value.
+    pub(super) fn write(
+        &self,
+        request: WriteRequest,
+        data: &[u8],
+        may_evict: bool,
+        answer_early: impl FnOnce(),
+    ) -> Result<u32> {
+        let WriteRequest { who, fh, offset, .. } = request;
+        let handle = self.opens.require_handle(fh)?;
+        let file = handle.file_to_change()?;
+        handle.admitted()?;
+        self.opens.activity.note(handle.open.home.number, Instant::now());
+        let at = if request.has(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
+        self.room_to_write(&handle, file, at, data.len() as u64)?;
+        if may_evict && handle.edited().is_none() {
+            self.store.capacity().make_room_to_write(handle.open.home.number, data.len() as u64);
+        }
+        let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
+        let pages = tracked.as_deref().copied().flatten();
+        let merged = self.opens.mapped.merge(pages, file, request.source, at, data);
+        let merged = merged.map_err(|e| Error::os("cannot read a mapped page", e));
+        let data =
+            &*merged.inspect_err(|e| handle.writing.iter().for_each(|writing| writing.integrity.fail(e)))?;
+        if let Some(writing) = &handle.writing {
+            writing.step(Event::Wrote(self.opens.processes.recent(who)));
+            writing.hash_write(at, data);
+        }
+        let range = at..at.saturating_add(data.len() as u64);
+        let behind = self.begin_write_behind(&handle, request, range).inspect(|_| answer_early());
+        // A read that overlaps an answered write waits for that by itself.
+        let tracked = tracked.filter(|_| behind.is_none());
+        let write = if request.is_direct(data.len()) { direct::write_all_at } else { File::write_all_at };
+        let write = || {
+            step!("write.data");
+            write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
+        };
+        let written = match may_evict {
+            true => {
+                self.store.capacity().write_as_room_comes(handle.open.home.number, data.len() as u64, write)
+            }
+            false => write(),
+        };
+        if let (Err(e), Some(writing)) = (&written, &handle.writing) {
+            writing.invalidate_checksum();
+            writing.integrity.fail(e);
+        }
+        drop(tracked);
+        written?;
+        self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        drop(behind);
+        if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
+            self.view.changed_behind(writing);
+        }
+        Ok(data.len() as u32)
+    }
+
+    /// Refuses what can never be published, or kept. A value that missed a write is not whole, whatever its writer does
+    /// next.
+    fn room_to_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
+        match (handle.edited(), &handle.writing) {
+            (Some(id), _) => self.store.capacity().room_to_write_edited(id, file, at.saturating_add(bytes)),
+            (None, Some(writing)) => {
+                writing.integrity.check_whole()?;
+                let room = self.store.capacity().room_to_write_staged(writing.node, file, at, bytes);
+                room.inspect_err(|e| writing.integrity.fail(e))
+            }
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// A handle whose writes are kept: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its published value has outgrown the quota.
+    pub(super) fn kept_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
+        let handle = self.opens.require_handle(fh)?;
+        handle.admitted().and_then(|()| self.keeps_edit(&handle)).map(|()| handle)
+    }
+
+    /// Fails if the handle edits a value in place that has outgrown the quota.
+    fn keeps_edit(&self, handle: &Handle) -> Result<()> {
+        handle.edited().map_or(Ok(()), |id| self.store.capacity().keeps_edit(id))
+    }
+
+    /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
+    pub(crate) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
+        let handle = self.kept_handle(fh)?;
+        let file = handle.file_to_change()?;
+        handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
+        let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
+        match handle.writing.as_ref().filter(|_| !is_edited) {
+            Some(writing) => self
+                .store
+                .writer().allocate_staged(id, file, &writing.integrity, range)
+                .inspect(|()| _ = writing.step(Event::Sized(range.offset.saturating_add(range.length)))),
+            None => self.store.writer().allocate(id, file, is_edited, range),
+        }
+    }
+
+    /// LSEEK for holes and data.
+    pub(crate) fn lseek(&self, fh: FileHandle, offset: i64, whence: i32) -> Result<u64> {
+        let outside = || Error::new(Kind::Io(libc::ENXIO), "past the end of the value");
+        let what = match whence {
+            libc::SEEK_HOLE => os::Hole::Hole,
+            libc::SEEK_DATA => os::Hole::Data,
+            _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
+        };
+        let offset = u64::try_from(offset).map_err(|_| outside())?;
+        let Content { file, span } = self.content(&*self.opens.require_handle(fh)?, &WHOLE)?;
+        match span {
+            None => os::seek_hole(&*file, what, offset),
+            // All data, whatever the file around it.
+            Some(span) if offset < span.bytes => Ok(if what == os::Hole::Data { offset } else { span.bytes }),
+            Some(_) => Err(outside()),
+        }
+    }
+
+    /// COPY_FILE_RANGE between two open files of the mount.
+    pub(crate) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
+        let (source, target) = (self.opens.require_handle(from.fh)?, self.opens.require_handle(to.fh)?);
+        let file = target.file_to_change()?;
+        target.admitted()?;
+        let content = self.content(&source, &WHOLE)?;
+        source.check_whole()?;
+        let Span { offset, bytes } = content.span_of(from.offset, length.min(1 << 30));
+        let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
+        self.room_to_write(&target, file, to.offset, left.min(bytes))?;
+        target.writing.iter().for_each(|writing| writing.invalidate_checksum());
+        let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
+        let copied = self.store.capacity().within_filesystem_quota(target.open.home.number, copy);
+        // After any other error programs go on with write(2).
+        if let (Err(e), Some(writing)) = (&copied, &target.writing)
+            && e.is_of_disk()
+        {
+            writing.integrity.fail(e);
+        }
+        copied.map(|bytes| bytes as u32)
+    }
+}

@@ -1,0 +1,63 @@
+//! FSYNC, and writes that ask for one (O_SYNC, O_DSYNC).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fuser::FileHandle;
+
+use super::FileIo;
+use crate::error::Result;
+use crate::fuse::kernel_cache::Stale;
+use crate::fuse::open_files::table::Handle;
+use crate::fuse::scheduler::schedule::Plan;
+use crate::fuse::writes::state::{Event, Write};
+
+/// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
+const FORGET_WAIT: Duration = Duration::from_millis(50);
+
+impl FileIo {
+    /// Syncs an open file beside the event loop, and tells `reply` how that went.
+    pub(crate) fn fsync<Reply>(self: &Arc<Self>, fh: FileHandle, data_only: bool, reply: Reply)
+    where
+        Reply: FnOnce(Result<()>) + Send + 'static,
+    {
+        let handle = match self.kept_handle(fh) {
+            Ok(handle) => handle,
+            Err(e) => return reply(Err(e)),
+        };
+        let run = move |io: &Arc<Self>, _: &Reply| io.sync_handle(&handle, data_only);
+        let answer = |io: &Arc<Self>, reply: Reply, done: Result<Stale>| match done {
+            Ok(stale) => io.scheduler.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
+            Err(e) => reply(Err(e)),
+        };
+        self.scheduler.schedule(self, Plan::change(true), reply, run, answer);
+    }
+
+    fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {
+        let Some(writing) = handle.write() else {
+            return self.store.attributes().sync_value(handle.open.node, handle.file.awaited(), data_only).map(|()| None);
+        };
+        // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
+        // Nor does an empty value on another writer's inode, which must keep its locks.
+        let may_publish = handle.writing.is_some() && !(handle.replaces() && writing.is_empty())
+            || writing.state(Write::is_deferred);
+        let publishes =
+            may_publish && writing.state(Write::is_staged_under_name) && writing.staged.lock().is_new();
+        if !publishes {
+            writing.step(Event::Synced);
+        }
+        // The lock waits for a publication under way, and keeps the next one from missing a failure of this sync.
+        let mut staged = writing.staged.lock();
+        writing.await_write();
+        if !staged.is_published() {
+            staged.write_out()?;
+        }
+        drop(staged);
+        let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
+        // An overwrite has no name yet: its publication syncs it.
+        if writing.integrity.is_published() {
+            self.store.attributes().sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;
+        }
+        handle.check_whole().map(|()| stale)
+    }
+}

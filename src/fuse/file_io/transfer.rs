@@ -1,0 +1,194 @@
+//! READ and WRITE requests: on which thread they run, and whether they use the page cache.
+//!
+//! Transfers with O_DIRECT, long reads and reads that miss the page cache run on the pool, in parallel.
+//!
+//! # The daemon's write buffers (docs/reference/files.md)
+//!
+//! The daemon copies a write that may wait for the disk or for room into a buffer. A write of less than 256 KiB takes
+//! its length and 4 KiB, and a longer one takes 2 MiB. While these buffers fill their
+//! [budget](../operators.md#a-large-store), the daemon reads further requests only as fast as writes end, so the calls
+//! of all tenants can be slower. If no write ends for a second, one write that may evict gets a buffer beyond the budget.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use fuser::{FileHandle, ReplyData, ReplyWrite};
+
+use super::FileIo;
+use crate::at_once::at_once;
+use crate::error::{Error, Kind};
+use crate::fuse::open_files::parts::Stream;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::progress::{Origin, Pattern};
+use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::table::Handle;
+use crate::fuse::reply::{Answer, errno};
+use crate::os::direct::WriteBuffer;
+use crate::workers::pool::Work;
+
+/// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
+const INLINE_READ_BYTES: u32 = 64 << 10;
+
+/// The same for data that was read ahead, which takes one copy instead of two.
+const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
+
+/// How long an event loop waits for the budget of a write's buffer. It then makes the write itself, without a copy.
+/// A write that may evict must not run there, so it gets a buffer beyond the budget.
+const BUDGET_WAIT: Duration = Duration::from_secs(1);
+
+impl FileIo {
+    /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
+    pub(crate) fn serve_read(
+        self: &Arc<Self>,
+        from: Position,
+        size: u32,
+        flags: Option<i32>,
+        reply: ReplyData,
+    ) {
+        let handle = match self.opens.require_handle(from.fh) {
+            Ok(handle) => handle,
+            Err(e) => return reply.error(errno(&e)),
+        };
+        let range = from.offset..from.offset.saturating_add(size.into());
+        let now = Instant::now();
+        self.opens.activity.note(handle.open.home.number, now);
+        let (stream, pattern) = match flags {
+            Some(flags) if flags & libc::O_DIRECT == 0 => {
+                return self.serve_buffered(handle, from.offset, size, false, reply);
+            }
+            Some(_) => (Stream::Direct(from.fh.0), handle.progress.advance(&range, Origin::Direct, now)),
+            None => {
+                let is_wide = self.opens.has_wide_window.load(Ordering::Relaxed);
+                let origin = if is_wide { Origin::WideCache } else { Origin::Cache };
+                (Stream::Cache(handle.open.node), handle.open.uses.fills.advance(&range, origin, now))
+            }
+        };
+        // For a reader that begins elsewhere, the store's filesystem reads ahead.
+        if flags.is_none() && (pattern == Pattern::Random || !self.fills_from_disk(&handle)) {
+            return self.serve_buffered(handle, from.offset, size, true, reply);
+        }
+        let parts = self.claim_parts(&handle, stream, &range, pattern == Pattern::Load);
+        if flags.is_some() && from.offset == 0 {
+            self.read_batch_ahead(&handle, from.fh.0, size.into(), pattern == Pattern::Load);
+        }
+        let Some(parts) = parts else {
+            return self.read_on_pool(handle, Work::Load, move |io, handle| {
+                reply.answer(io.read_from_disk(handle, &range).and_then(|data| io.deliver(handle, data)));
+            });
+        };
+        let is_ready = parts.is_ready() && size <= INLINE_PART_BYTES;
+        let answer = move |io: &Self, handle: &Handle| reply.answer(io.read_parts(handle, &parts));
+        if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, Work::Load, answer) }
+    }
+
+    fn serve_buffered(
+        self: &Arc<Self>,
+        handle: Arc<Handle>,
+        offset: u64,
+        size: u32,
+        fills_cache: bool,
+        reply: ReplyData,
+    ) {
+        let read = move |io: &Self, handle: &Handle| io.read(handle, offset, size, fills_cache);
+        let work = if size > INLINE_READ_BYTES { Work::Load } else { Work::Lookup };
+        match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
+            Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
+            _ => self.read_on_pool(handle, work, move |io, handle| reply.answer(read(io, handle))),
+        }
+    }
+
+    fn read_on_pool(
+        self: &Arc<Self>,
+        handle: Arc<Handle>,
+        work: Work,
+        read: impl FnOnce(&Self, &Handle) + Send + 'static,
+    ) {
+        let io = Arc::clone(self);
+        self.workers.run_as(work, move || read(&io, &handle));
+    }
+
+    /// WRITE.
+    pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
+        // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
+        let needs_grant = || {
+            self.opens
+                .require_handle(request.fh)
+                .is_ok_and(|handle| self.store.capacity().needs_grant(handle.written_node()))
+        };
+        let needs_room = || self.store.capacity().may_refuse_write(data.len() as u64);
+        // An edit in place that outgrows the quota evicts its own value, which may sync.
+        let may_sync = || {
+            self.publisher.always_syncs()
+                && self.opens.require_handle(request.fh).is_ok_and(|it| it.edited().is_some())
+        };
+        let may_evict = || needs_grant() || needs_room() || may_sync();
+        if !request.is_direct(data.len())
+            && !may_evict()
+            && self.scheduler.written_behind(request.fh).is_none()
+        {
+            return self.write_and_answer(request, data, false, reply);
+        }
+        let bytes = WriteBuffer::memory_for(request.offset, data.len());
+        let charge = self.workers.write_budget().charge(bytes, BUDGET_WAIT);
+        if charge.is_none() && !may_evict() {
+            return self.write_and_answer(request, data, false, reply);
+        }
+        let io = Arc::clone(self);
+        match WriteBuffer::copy_of(data, request.offset) {
+            Ok(data) => self.workers.run(move || {
+                io.write_and_answer(request, &data, true, reply);
+                drop(data);
+                drop(charge);
+            }),
+            Err(e) => reply.answer(Err(io.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
+        }
+    }
+
+    /// The value that is being written through a handle.
+    fn pending_write_of(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
+        self.opens.require_handle(fh).ok()?.writing.clone()
+    }
+
+    /// Notes that a write was not made: its value is not whole.
+    fn miss_write(&self, fh: FileHandle, e: Error) -> Error {
+        if let Some(writing) = self.pending_write_of(fh) {
+            writing.integrity.fail(&e);
+        }
+        e
+    }
+
+    fn write_and_answer(
+        self: &Arc<Self>,
+        request: WriteRequest,
+        data: &[u8],
+        may_evict: bool,
+        reply: ReplyWrite,
+    ) {
+        let mut unanswered = Some(reply);
+        let answer_early = || {
+            if let Some(reply) = unanswered.take() {
+                reply.written(data.len() as u32);
+            }
+        };
+        let written = self.write(request, data, may_evict, answer_early);
+        let Some(reply) = unanswered else { return };
+        match written {
+            // After a write that bypassed its cache, the kernel sends no FSYNC.
+            Ok(n) if request.has(libc::O_DSYNC) => {
+                self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| {
+                    reply.answer(synced.map(|()| n))
+                });
+            }
+            // An unnamed file has no FLUSH that would free its room.
+            Err(e) if may_evict && !self.store.disk().has_ample_room() => {
+                let writing = self.pending_write_of(request.fh);
+                if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {
+                    writing.staged.lock().free_lost_room();
+                }
+                reply.answer(Err(e));
+            }
+            written => reply.answer(written),
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Answers a long O_DIRECT write of a new value before the disk has it, so that the kernel copies the next meanwhile.
+//!
+//! A value has at most one such write. Whatever could notice it waits for it (`open_files/value_file.rs`).
+//!
+//! # Long direct writes (docs/reference/files.md)
+//!
+//! Without passthrough, an O_DIRECT write of about 1 MiB or more to a new value can return before the disk has its
+//! last MiB. If the disk then fails, the value is never published, and its next write, fsync, close or link reports
+//! the error. A read waits for such a write only if their ranges overlap.
+
+use std::ops::Range;
+
+use super::FileIo;
+use crate::fuse::MAX_WRITE_BYTES;
+use crate::fuse::open_files::request::WriteRequest;
+use crate::fuse::open_files::table::Handle;
+use crate::fuse::open_files::value_file::AnsweredWrite;
+use crate::fuse::writes::state::Write;
+
+impl FileIo {
+    /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
+    pub(super) fn begin_write_behind<'a>(
+        &self,
+        handle: &'a Handle,
+        request: WriteRequest,
+        range: Range<u64>,
+    ) -> Option<AnsweredWrite<'a>> {
+        let length = (range.end - range.start) as usize;
+        // Only a request of the full length can have a successor from the same call.
+        let is_full = length + rustix::param::page_size() > MAX_WRITE_BYTES as usize;
+        if !is_full || !request.is_direct(length) || request.has(libc::O_DSYNC) {
+            return None;
+        }
+        let sees_all_uses =
+            !self.opens.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
+        // A lack of room is reported by the write that meets it.
+        let has_room = self.store.disk().has_ample_room() && !self.store.capacity().has_filesystem_quota();
+        if !sees_all_uses || !has_room || self.workers.is_busy_changing() {
+            return None;
+        }
+        let writing = handle.writing.as_ref()?;
+        // A publication holds this lock from its wait for the last write to its end.
+        let staged = writing.staged.try_lock()?;
+        if !staged.is_staged() || writing.state(Write::is_deferred) {
+            return None;
+        }
+        writing.file.begin_answered_write(range)
+    }
+}

@@ -1,0 +1,119 @@
+//! A handler's only way to the filesystem.
+//!
+//! Any request can hold its event loop for as long as the disk hangs. Another loop is called only if the request counts as in hand
+//! (`workers/standby.rs`). So [`Dispatcher`] keeps the filesystem private, and lends it with the guard that does this counting.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock, Weak};
+
+use fuser::{INodeNo, KernelConfig};
+
+use super::fs::Fs;
+use crate::control::request_times::Operation;
+use crate::fuse::access::AccessControl;
+use crate::workers::request::{Context, Entered, Request};
+
+/// What the event loops call. `dispatch.rs` has its handlers.
+pub(super) struct Dispatcher(Arc<Fs>);
+
+/// The filesystem, for the time of one request.
+pub(super) struct InHand<'a> {
+    fs: &'a Arc<Fs>,
+    context: Option<Entered>,
+    operation: Operation,
+}
+
+/// A request about an inode, whose stopwatch records its time when it is dropped.
+struct Timed<Stopwatch> {
+    access: Weak<AccessControl>,
+    ino: INodeNo,
+    tenant: OnceLock<Option<u32>>,
+    _stopwatch: Stopwatch,
+}
+
+impl<Stopwatch: Send + Sync> Request for Timed<Stopwatch> {
+    fn tenant(&self) -> Option<u32> {
+        *self.tenant.get_or_init(|| self.access.upgrade()?.tenant_number(self.ino))
+    }
+}
+
+impl Dispatcher {
+    pub(super) fn new(fs: &Arc<Fs>) -> Dispatcher {
+        Dispatcher(Arc::clone(fs))
+    }
+
+    /// Makes the dispatchers of further event loops. It does not keep the mount alive.
+    pub(super) fn maker(fs: &Arc<Fs>) -> impl Fn() -> Option<Dispatcher> + use<> {
+        let fs = Arc::downgrade(fs);
+        move || fs.upgrade().map(Dispatcher)
+    }
+
+    /// Begins a request about `ino`, whose time the metrics show under `operation`.
+    pub(super) fn begin(&self, handler: &'static str, operation: Operation, ino: INodeNo) -> InHand<'_> {
+        let mut request = self.begin_untimed(handler);
+        let _stopwatch = self.0.removals.request_times.start(operation);
+        let timed =
+            Timed { access: Arc::downgrade(&self.0.access), ino, tenant: OnceLock::new(), _stopwatch };
+        request.context = Some(Context::begin(timed).enter());
+        request.operation = operation;
+        request
+    }
+
+    /// Begins a request that the metrics leave out. A fail point can hold it by the name of its `handler`.
+    #[cfg_attr(not(feature = "failpoints"), expect(unused_variables))]
+    pub(super) fn begin_untimed(&self, handler: &'static str) -> InHand<'_> {
+        self.0.workers.begin_request();
+        #[cfg(feature = "failpoints")]
+        crate::step::hold("request.begin", handler);
+        InHand { fs: &self.0, context: None, operation: Operation::Other }
+    }
+
+    /// INIT, which comes before the event loops run.
+    pub(super) fn greet(&self, config: &mut KernelConfig) {
+        self.0.negotiate(config);
+    }
+
+    /// DESTROY, which comes after the last request.
+    pub(super) fn end(&self) {
+        self.0.tickets.end_retries();
+    }
+}
+
+impl Deref for InHand<'_> {
+    type Target = Arc<Fs>;
+
+    fn deref(&self) -> &Arc<Fs> {
+        self.fs
+    }
+}
+
+impl Drop for InHand<'_> {
+    fn drop(&mut self) {
+        use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
+        self.context = None;
+        // These make up a put or a get.
+        self.fs.workers.end_request(matches!(
+            self.operation,
+            Lookup | Getattr | Getxattr | Mkdir | Open | Create | Flush | Release | Rename | Unlink
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::fuse::inodes::virtual_ino::VirtualIno;
+    use crate::fuse::tests::quiet;
+    use crate::key::Tenant;
+
+    #[test]
+    fn a_request_by_key_uses_its_tenants_share() {
+        let (_dir, fs) = quiet();
+        let top = fs.store.tenant_node(&Tenant::default_tenant()).unwrap();
+        let first = VirtualIno::directory(top.slot()).number();
+        let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key()).unwrap();
+        assert_eq!(
+            fs.access.tenant_number(fs.inodes.virtual_ino(by_key)),
+            Some(fs.store.home_of(top).unwrap().number)
+        );
+    }
+}

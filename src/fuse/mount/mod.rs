@@ -1,0 +1,479 @@
+//! A mount's life: options, session, and an end that never hangs. This folder lies above all rooms, and alone knows `Fs`.
+
+mod dispatch;
+mod fs;
+mod in_hand;
+mod init;
+
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fuser::{Config, MountOption, Session, SessionACL};
+
+use super::event_loops::{self, Loops};
+use super::hand_over::ReleasePlan;
+use super::inodes::Inodes;
+use super::kernel_cache::declared_tenants::TenantDeclarer;
+use super::kernel_cache::invalidate::Invalidator;
+use super::kernel_cache::{boundary, inherited, probe, store_events};
+use super::takeover::backings::Backings;
+use super::takeover::take::Takeover;
+use super::virtual_files::streams;
+use super::{cut_off, passthrough, read_window};
+use crate::config::{DirectIo, MountSettings, Passthrough};
+use crate::control::removals::Removals;
+use crate::control::report::MountFacts;
+use crate::error::{Error, Kind, Result};
+use crate::os::kernel::{self, Feature};
+use crate::os::lending::Users;
+use crate::os::mounts::{detach_as_any_user, detached, number_at, number_of, put_in_place};
+use crate::os::{self, device, idmap, notify};
+use crate::store::{ROOT, Store};
+use crate::sync::{Condvar, Mutex};
+use fs::Fs;
+use in_hand::Dispatcher;
+
+/// The rooms' tests build a filesystem.
+#[cfg(test)]
+pub(super) type TestFs = Fs;
+
+/// How long a mount that was told to stop waits for files that are still open.
+const STOP_GRACE: Duration = Duration::from_secs(1);
+
+/// A live mount.
+pub struct Mount {
+    session: Session<Dispatcher>,
+    fs: Arc<Fs>,
+    end: Arc<End>,
+    mountpoint: PathBuf,
+    answer: Option<Vec<u8>>,
+    loops: usize,
+    connection: Option<u32>,
+}
+
+/// Ends a mount from another thread.
+#[derive(Clone)]
+pub struct Stopper {
+    end: Arc<End>,
+    mountpoint: PathBuf,
+    number: u32,
+    hold: Option<ReleasePlan>,
+}
+
+#[derive(Default)]
+struct End {
+    told: AtomicBool,
+    /// The connection is another daemon's now.
+    left: AtomicBool,
+    /// How the session has ended, once it has.
+    over: Mutex<Option<Result<()>>>,
+    changed: Condvar,
+}
+
+impl Stopper {
+    /// Detaches the mount, also with files open; `run` returns soon after. Readers keep what they have open.
+    pub fn stop(&self) {
+        if !self.end.told.swap(true, Ordering::SeqCst) {
+            let at = self.mountpoint.display();
+            match detach_as_any_user(&self.mountpoint, self.number) {
+                Ok(true) => {}
+                Ok(false) => log::info!("not unmounting {at}: another filesystem is mounted there now"),
+                Err(e) if matches!(e.kind(), Kind::Busy | Kind::NotPermitted) => log::warn!("{e}"),
+                Err(e) => log::info!("{e}"),
+            }
+        }
+        self.end.changed.notify_all();
+    }
+
+    /// Whether [`Stopper::leave`] has let go of the connection.
+    pub(crate) fn has_left(&self) -> bool {
+        self.end.left.load(Ordering::SeqCst)
+    }
+
+    /// Lets go of the connection, for another daemon to take over, and ends; `run` returns soon after. A mount that
+    /// cannot be handed on goes on.
+    pub fn leave(&self) {
+        let Some(hold) = &self.hold else {
+            return log::warn!("SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise");
+        };
+        match hold.let_go(&self.mountpoint, self.number) {
+            Ok(()) => {
+                self.end.left.store(true, Ordering::SeqCst);
+                self.end.changed.notify_all();
+            }
+            Err(e) => log::error!("the mount is not handed on: {e}"),
+        }
+    }
+}
+
+fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: bool) -> Config {
+    let mut config = Config::default();
+    config.mount_options = vec![
+        MountOption::FSName(store.path().to_string_lossy().into_owned()),
+        // As a custom option: the crate leaves its own subtype option out when root mounts.
+        MountOption::CUSTOM("subtype=fencefs".into()),
+        MountOption::NoDev,
+    ];
+    if !settings.only_root_sees_it() {
+        config.mount_options.push(MountOption::DefaultPermissions);
+    }
+    for option in &settings.kernel_options {
+        config.mount_options.push(match option.as_str() {
+            "ro" => MountOption::RO,
+            "noexec" => MountOption::NoExec,
+            "exec" => MountOption::Exec,
+            "noatime" => MountOption::NoAtime,
+            "atime" => MountOption::Atime,
+            "sync" => MountOption::Sync,
+            "dirsync" => MountOption::DirSync,
+            "suid" => MountOption::Suid,
+            "rw" | "dev" | "nodev" | "nosuid" => continue,
+            other => MountOption::CUSTOM(other.into()),
+        });
+    }
+    if !config.mount_options.contains(&MountOption::Suid) {
+        config.mount_options.push(MountOption::NoSuid);
+    }
+    config.acl = if settings.allow_other { SessionACL::All } else { SessionACL::Owner };
+    config.n_threads = Some(loops.all);
+    // A connection that may be handed on is read through one descriptor, or it could not be let go of.
+    config.clone_fd = !is_handed;
+    config
+}
+
+fn choose_loops(store: &Store, settings: &MountSettings, wanted: Option<usize>) -> Loops {
+    let copies = match settings.passthrough {
+        Passthrough::Auto => !passthrough::will_work(store),
+        mode => mode == Passthrough::Off,
+    };
+    Loops::new(wanted, std::thread::available_parallelism().map_or(1, usize::from), copies)
+}
+
+/// Whether to allow idmapped mounts. A connection keeps what its first daemon chose.
+fn choose_idmap(is_wanted: bool, takeover: Option<&Takeover>) -> Result<bool> {
+    let is_allowed = takeover.and_then(Takeover::allows_idmap).unwrap_or(is_wanted);
+    if is_allowed != is_wanted {
+        let state = if is_allowed { "on" } else { "off" };
+        log::warn!(
+            "--allow-idmap stays {state}, as in the mount that was taken over; unmount and mount again to change it"
+        );
+    }
+    if is_allowed && !idmap::has_own_proc() {
+        let why = "--allow-idmap needs the /proc of the daemon's own PID namespace to identify users; mount that at /proc";
+        return Err(Error::new(Kind::Unsupported, why));
+    }
+    Ok(is_allowed)
+}
+
+impl Mount {
+    /// Chooses the rules for writers with O_DIRECT. Called before [`Mount::run`].
+    pub(crate) fn set_direct_io(&self, rules: DirectIo) {
+        self.fs.opener.set_direct_io(rules);
+    }
+
+    /// Sets `--uncached-writes`. Called before [`Mount::run`].
+    pub(crate) fn set_uncached_writes(&self, is_uncached: bool) {
+        self.fs.opener.set_uncached_writes(is_uncached);
+    }
+
+    /// Sets `--defer-temp-files`. Called before [`Mount::run`].
+    pub(crate) fn set_defers_temp_files(&self, defers: bool) {
+        self.fs.publisher.set_defers_temp_files(defers);
+    }
+
+    /// Turns lending on, or notes for the status why it is off. Called before [`Mount::run`].
+    pub(crate) fn set_lending(&self, users: Result<Users>) {
+        let refusal =
+            users.and_then(|users| self.fs.lender.start_lending(&users)).err().map(|e| e.to_string());
+        refusal.iter().for_each(|why| log::info!("the client library gets no lent descriptors: {why}"));
+        if let Some(serving) = &mut *self.fs.removals.serving.lock() {
+            (serving.lending, serving.lending_off_reason) = (Some(refusal.is_none()), refusal);
+        }
+    }
+
+    pub(crate) fn tenant_declarer(&self) -> TenantDeclarer {
+        TenantDeclarer::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
+    }
+
+    /// Tells what the mount alone knows of itself, whenever it is called.
+    pub fn facts(&self) -> impl Fn() -> MountFacts + Send + Sync + 'static {
+        let files = Arc::clone(&self.fs.virtual_files);
+        move || files.facts(None)
+    }
+
+    /// Mounts a store at `mountpoint`, instead of the dead mount of the connection `replaced` if there is one, or serves the
+    /// connection that was handed over; live when this returns.
+    #[deprecated(note = "fencefs no longer uses it; mount with the program `fencefs mount`")]
+    pub fn new(
+        removals: Arc<Removals>,
+        place: (&Path, Option<u32>),
+        settings: &MountSettings,
+        takeover: Option<Takeover>,
+    ) -> Result<Mount> {
+        Mount::with_idmap(removals, place, settings, takeover, false, None)
+    }
+
+    /// The same, with `--allow-idmap` and `--event-loops`.
+    pub(crate) fn with_idmap(
+        removals: Arc<Removals>,
+        (mountpoint, replaced): (&Path, Option<u32>),
+        settings: &MountSettings,
+        mut takeover: Option<Takeover>,
+        wants_idmap: bool,
+        wanted_loops: Option<usize>,
+    ) -> Result<Mount> {
+        probe::note_findings();
+        let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
+        let store = Arc::clone(removals.store());
+        let top = match &settings.tenant {
+            Some(tenant) => store.tree().tenant_node(tenant).or_else(|_| {
+                let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+                store.tenants().make_tenant(tenant.as_str().as_bytes(), 0o755, uid, gid)
+            })?,
+            None => ROOT,
+        };
+        let loops = choose_loops(&store, settings, wanted_loops);
+        let config = options(&store, settings, loops, takeover.is_some());
+        let acl = config.acl;
+        let connection = takeover.as_ref().map(Takeover::connection);
+        let journal = takeover.as_ref().map(Takeover::known_file).transpose()?;
+        let notes = takeover.as_ref().map(Takeover::known_file).transpose()?;
+        let was_served = takeover.as_ref().is_some_and(Takeover::was_served);
+        // The journal lives as long as the connection. The kernel reuses a connection's number, but not the journal's inode.
+        let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
+        let inodes = match takeover.as_mut().zip(journal) {
+            Some((takeover, journal)) => {
+                Inodes::handed(&store, top, takeover.incarnation(), journal, takeover.make_missing.take())?
+            }
+            None => Inodes::new(&store, top),
+        };
+        let fs = Fs::new(removals, settings, inodes, loops)?;
+        if allows_idmap {
+            fs.idmap.allow();
+        }
+        let requests = Dispatcher::new(&fs);
+        let failed = |e| Error::os(format!("cannot mount at {}", mountpoint.display()), e);
+        let mut unseen = None;
+        let (session, answer) = match (takeover, replaced) {
+            (Some(takeover), _) => {
+                takeover.session(requests, config).map(|(session, answer)| (session, Some(answer)))?
+            }
+            (None, None) => (Session::new(requests, mountpoint, &config).map_err(failed)?, None),
+            (None, Some(_)) => {
+                // The dead mount stays until this one answers.
+                let device = device::open_device()?;
+                let mount = detached(&device, fs.store.path(), settings).map_err(|e| failed(e.into()))?;
+                unseen = Some(mount);
+                (Session::from_fd(requests, device, acl, config).map_err(failed)?, None)
+            }
+        };
+        let number =
+            connection.map_or_else(|| unseen.as_ref().map_or_else(|| number_at(mountpoint), number_of), Ok);
+        if let Ok(number) = number {
+            fs.cache.set_mount(mountpoint.to_owned(), number);
+        }
+        if allows_idmap {
+            fs.idmap.set_connection(number.map_err(|e| failed(e.into()))?);
+        }
+        let mount = Mount {
+            session,
+            fs,
+            end: Arc::default(),
+            mountpoint: mountpoint.to_owned(),
+            answer,
+            loops: loops.all,
+            connection,
+        };
+        let device = Arc::new(mount.session.as_fd().try_clone_to_owned().map_err(failed)?);
+        if let Some(notes) = notes {
+            let backings = Backings::open(&notes, was_served, &device)?;
+            mount.fs.opener.set_backings(backings);
+        }
+        mount.probe_passthrough()?;
+        if !mount.fs.opens.is_passthrough() {
+            mount.fs.opens.has_wide_window.store(number.is_ok_and(read_window::widen), Ordering::Relaxed);
+        }
+        mount.probe_notifications();
+        if kernel::lacks(Feature::Epoch) {
+            mount.fs.inodes.journal_all_inodes();
+        }
+        mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
+        let for_events = Invalidator::new(&mount.session);
+        if mount.fs.inodes.follows_another_daemon() {
+            inherited::start(&mount.fs.cache, Invalidator::new(&mount.session))?;
+            mount.fs.tickets.inherit_retries();
+        }
+        store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
+        cut_off::start(&mount.fs.revoker, mountpoint, &device, identity);
+        event_loops::start(&mount.fs.event_loops, Dispatcher::maker(&mount.fs), device, acl);
+        streams::report_outcomes(&mount.fs.virtual_files);
+        boundary::start(&mount.fs.cache);
+        unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;
+        Ok(mount)
+    }
+
+    /// Whether the kernel takes a backing file of this store from this process.
+    fn probe_passthrough(&self) -> Result<()> {
+        let wanted = self.fs.settings.passthrough;
+        if wanted == Passthrough::Off {
+            log::info!(
+                "no kernel passthrough (--passthrough off): all reads and writes go through the daemon"
+            );
+            return Ok(());
+        }
+        let tried = if self.fs.opens.is_passthrough() {
+            let file = self.fs.store.writer().probe_file()?;
+            match self.fs.opener.backings() {
+                Some(backings) => backings.try_file(&self.session, &file),
+                None => passthrough::try_file(&self.session, &file),
+            }
+        } else {
+            let release = kernel::release_name();
+            let why =
+                format!("it needs Linux 6.9, built with CONFIG_FUSE_PASSTHROUGH, and this is {release}");
+            Err(Error::new(Kind::Unsupported, why))
+        };
+        match tried {
+            Ok(first) => {
+                self.fs.opener.backings().map_or(Ok(()), |backings| backings.release_inherited(first))
+            }
+            Err(why) if wanted == Passthrough::On => {
+                let or = if why.kind() == Kind::NotPermitted { ", or as root" } else { "" };
+                let sentence =
+                    format!("kernel passthrough cannot work here: {why} (mount with --passthrough auto{or})");
+                Err(Error::new(Kind::Unsupported, sentence))
+            }
+            Err(why) => {
+                log::info!(
+                    "no kernel passthrough ({why}): all reads and writes go through the daemon, which is slower"
+                );
+                self.fs.opens.set_passthrough(false);
+                Ok(())
+            }
+        }
+    }
+
+    /// Finds out which notifications the kernel lacks, and logs all that it lacks. They change nothing before the first request is read.
+    fn probe_notifications(&self) {
+        let device = self.session.as_fd();
+        let probes = [
+            (Feature::Resend, notify::resend(device)),
+            (Feature::Epoch, notify::raise_epoch(device)),
+            (Feature::Prune, notify::prune(device, &[])),
+        ];
+        probes.into_iter().filter(|(_, sent)| sent.is_err()).for_each(|(f, _)| kernel::note_missing(f));
+        let missing: Vec<String> = kernel::missing().into_iter().map(Feature::describe).collect();
+        if !missing.is_empty() {
+            let is_slower =
+                kernel::lacks(Feature::Passthrough) && self.fs.settings.passthrough != Passthrough::Off;
+            let level = if is_slower { log::Level::Warn } else { log::Level::Info };
+            log::log!(level, "Linux {} lacks {}", kernel::release_name(), missing.join("; "));
+        }
+    }
+
+    /// What was answered to the kernel's first message, where another daemon could take the connection over.
+    pub fn answer(&self) -> Option<&[u8]> {
+        self.answer.as_deref()
+    }
+
+    /// What ends this mount from another thread.
+    pub fn stopper(&self) -> Result<Stopper> {
+        let hold = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
+        let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());
+        let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
+        let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
+        Ok(Stopper { end, mountpoint, number, hold: hold.transpose()? })
+    }
+
+    /// Serves until the mount is gone: unmounted by anyone, aborted, or stopped.
+    pub fn run(self) -> Result<()> {
+        let Mount { session, fs, end, .. } = self;
+        let tell = Arc::clone(&end);
+        let serve = move || {
+            let result = session.run().map_err(|e| Error::os("the FUSE session ended", e));
+            *tell.over.lock() = Some(result);
+            tell.changed.notify_all();
+        };
+        crate::sync::spawn("fencefs-session", serve)?;
+        let mut over = end.over.lock();
+        let mut deadline = None;
+        while over.is_none() && !end.left.load(Ordering::SeqCst) {
+            if end.told.load(Ordering::SeqCst) {
+                let until = *deadline.get_or_insert_with(|| Instant::now() + STOP_GRACE);
+                if end.changed.wait_until(&mut over, until).timed_out() {
+                    log::info!(
+                        "unmounted while files were still open; the daemon exits, and those files may fail"
+                    );
+                    break;
+                }
+            } else {
+                end.changed.wait(&mut over);
+            }
+        }
+        drop(over);
+        fs.cache.disconnect();
+        fs.publisher.publish_all_deferred();
+        fs.workers.fences().end();
+        fs.virtual_files.end();
+        fs.store.survivors().note_mount_ended();
+        fs.opens.discard_all();
+        end.over.lock().take().unwrap_or(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Coordinator, StoreSettings};
+    use crate::fuse::inodes::inherited::InheritedInodes;
+    use crate::fuse::takeover::take::ConnectionInfo;
+    use crate::store::Owner;
+
+    /// What a daemon of commit 88e8885 leaves to the next one.
+    const OF_88E8885: &str = include_str!("../../../mount-tests/fixtures/taken-over-88e8885");
+
+    /// Whoever installs a later version goes on with the mount that the earlier one serves: files stay open, and who works in a directory
+    /// stays there.
+    #[test]
+    fn a_mount_of_an_earlier_version_is_taken_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, settings) = (dir.path().join("store"), StoreSettings::default());
+        let removals = Removals::open(&store, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
+        let (connections, journal) = OF_88E8885.split_once("\n\n").unwrap();
+        let mut met = 0;
+        for (name, handed) in connections.lines().map(|line| line.split_once(' ').unwrap()) {
+            let settings = MountSettings {
+                allow_other: name != "private",
+                passthrough: if name == "copying" { Passthrough::Off } else { Passthrough::Auto },
+                ..MountSettings::default()
+            };
+            if name == "private" && !settings.only_root_sees_it() {
+                eprintln!("skipped: needs root");
+                continue;
+            }
+            let inodes = Inodes::new(removals.store(), ROOT);
+            let loops = choose_loops(removals.store(), &settings, None);
+            let fs = Fs::new(Arc::clone(&removals), &settings, inodes, loops).unwrap();
+            let handed: ConnectionInfo = handed.parse().unwrap();
+            let config = options(removals.store(), &settings, loops, true);
+            let (_session, answer) = handed.greet(Dispatcher::new(&fs), config).unwrap();
+            assert!(handed.permits(&answer), "{name}: {answer:?} is another answer than {handed}");
+            met += 1;
+        }
+        assert!(met > 1);
+
+        let store = removals.store();
+        let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
+        let a = store.make_tenant(b"a", 0o755, 0, 0).unwrap();
+        let [d, f] = [&b"d"[..], b"f"].map(|name| store.make_dir(a, name, owner).unwrap());
+        let sub = store.make_dir(d, b"sub", owner).unwrap();
+        let known = InheritedInodes::read(store, ROOT, journal, None);
+        let stands_for = [4, 6, 7, 10, 9].map(|number| known.directory(number));
+        assert_eq!(stands_for, [Some(a), Some(d), Some(sub), Some(f), None]);
+        assert!(known.cookies.is_some(), "it ended in order");
+        removals.close().unwrap();
+    }
+}

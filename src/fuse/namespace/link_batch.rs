@@ -1,0 +1,150 @@
+//! The ioctl that links a batch of unnamed files, in order.
+//!
+//! The kernel checks no permission for it. So each file is linked only in the directory of its TMPFILE, for which the kernel has
+//! checked the permission, and only for the process that made it.
+
+use std::sync::Arc;
+
+use fuser::{FileHandle, INodeNo, ReplyIoctl};
+
+use super::DirectoryEditor;
+use crate::at_once::may_wait;
+use crate::control::link_ioctl::{Link, LinkBatch};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::caller::Caller;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::scheduler::schedule::Plan;
+use crate::fuse::writes::{EntryName, rules};
+use crate::os::Pace;
+use crate::os::kernel::longest_fuse_name;
+use crate::os::process::Process;
+use crate::store::NodeId;
+use crate::sync::Mutex;
+use crate::workers::BRIEF_CHANGE;
+use crate::workers::pool::Work;
+
+/// One call of the ioctl.
+struct Linking {
+    who: Caller,
+    process: Process,
+    /// The file whose descriptor was used.
+    through: Arc<PendingWrite>,
+    dir: NodeId,
+    batch: LinkBatch,
+    longest_name: usize,
+    /// The errno of each link that was tried, or 0. A call that has waited for a fence continues after these.
+    errors: Mutex<Vec<i32>>,
+}
+
+fn not_own() -> Error {
+    Error::new(Kind::NotPermitted, "it is no unnamed file that this process has made in this directory")
+}
+
+impl DirectoryEditor {
+    /// `FENCEFS_IOC_LINK` on the open file `fh`.
+    pub(crate) fn link_batch(
+        self: &Arc<Self>,
+        who: Caller,
+        fh: FileHandle,
+        argument: &[u8],
+        reply: ReplyIoctl,
+    ) {
+        let call = match self.begin_linking(who, fh, argument) {
+            Ok(call) => Arc::new(call),
+            Err(e) => return reply.answer(Err(e)),
+        };
+        let own = Arc::clone(&call);
+        let run = move |editor: &Arc<Self>, _: &_| may_wait().and_then(|()| editor.link_rest(&own));
+        let plan = Plan { work: Work::Change, waits: true, ..Plan::READ };
+        self.scheduler.schedule(self, plan, reply, run, move |editor, reply: ReplyIoctl, done| {
+            let (mut errors, links) = (call.errors.lock(), &call.batch.links);
+            errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
+            // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
+            let has_value =
+                |name| editor.store.records().child(call.dir, name).is_some_and(|id| !editor.store.records().is_directory(id));
+            let names = links.iter().zip(errors.iter());
+            let names = names
+                .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
+            let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
+            let answer = call.batch.answer(&errors);
+            editor.cache.after_catching_up(
+                &call.through.home,
+                names,
+                Box::new(move || reply.answer(Ok(answer))),
+            );
+        });
+    }
+
+    fn begin_linking(&self, who: Caller, fh: FileHandle, argument: &[u8]) -> Result<Linking> {
+        let through = self.opens.require_handle(fh)?.open.writing.clone();
+        let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
+        let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
+        let (through, origin) = through.zip(origin).ok_or_else(not_unnamed)?;
+        let (batch, process) = (LinkBatch::parse(argument)?, self.opens.processes.of(who));
+        let longest_name = longest_fuse_name();
+        Ok(Linking { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
+    }
+
+    /// Links the files that have no result yet. Fails where the request must be run again.
+    fn link_rest(self: &Arc<Self>, call: &Arc<Linking>) -> Result<()> {
+        let done = call.errors.lock().len();
+        let pace = Pace::new(BRIEF_CHANGE);
+        let mut has_prepared = false;
+        for (place, link) in call.batch.links.iter().enumerate().skip(done) {
+            if !pace.is_quick() && !std::mem::replace(&mut has_prepared, true) {
+                self.prepare_links(call, place + 1);
+            }
+            let error = match pace.of(|| self.link_one(call, link)) {
+                Err(e) if e.kind() == Kind::Busy || e.is_repeatable() => return Err(e),
+                Err(e) => errno(&e).code(),
+                Ok(()) => 0,
+            };
+            call.errors.lock().push(error);
+        }
+        Ok(())
+    }
+
+    /// Has other threads prepare the links from `first` on, so that their waits for the disk overlap.
+    fn prepare_links(self: &Arc<Self>, call: &Arc<Linking>, first: usize) {
+        for place in first..call.batch.links.len() {
+            let editor = Arc::clone(self);
+            let call = Arc::downgrade(call);
+            // The link itself meets and reports any error.
+            self.workers.run(move || {
+                drop(call.upgrade().map(|call| editor.prepare_link(&call, &call.batch.links[place])))
+            });
+        }
+    }
+
+    fn prepare_link(&self, call: &Linking, link: &Link) -> Result<()> {
+        let writing = self.file_to_link(call, link)?;
+        writing.await_write();
+        // A link that has begun needs no help.
+        let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
+        self.store.writer().prepare_to_link(&mut staged, call.dir, &link.name)
+    }
+
+    fn link_one(&self, call: &Linking, link: &Link) -> Result<()> {
+        let writing = self.file_to_link(call, link)?;
+        self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &*link.name))
+    }
+
+    /// The unnamed file of a link, if the caller may give it that name.
+    fn file_to_link(&self, call: &Linking, Link { inode, name }: &Link) -> Result<Arc<PendingWrite>> {
+        let writing = self.unnamed(self.inodes.node(INodeNo(*inode))?).ok_or_else(not_own)?;
+        let origin = call.through.state(|write| write.origin);
+        if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
+            return Err(not_own());
+        }
+        self.store.tree().require_epoch(&writing.home, call.batch.epoch)?;
+        if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
+            return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
+        }
+        if name.len() > call.longest_name {
+            return Err(Error::new(Kind::NameTooLong, "the kernel passes on no name of that length"));
+        }
+        self.inodes.unreserved(call.dir, name)?;
+        Ok(writing)
+    }
+}

@@ -1,0 +1,278 @@
+//! The end of every open: the inode's backing file, the new handle, and how the kernel is to use it.
+//!
+//! # Memory that cannot be pinned (docs/reference/files.md)
+//!
+//! Some drivers give a program host memory that the kernel cannot pin. A transfer with O_DIRECT from or to such
+//! memory fails with EFAULT, as on ext4. The usual put and get without O_DIRECT take any memory: a put that creates a
+//! named file with O_WRONLY, and a get of a value that nobody writes.
+//!
+//! A call without O_DIRECT needs memory that can be pinned if it bypasses both passthrough and the page cache:
+//!
+//! - On any mount, if the descriptor overwrites a value through the old value's inode. That can happen with O_TRUNC if
+//!   the old value is tiny or still being written, if the daemon cannot see the writer's process, or through
+//!   `/proc/self/fd`. Other descriptors of such an inode, and those of a discarded value, can be affected too.
+//! - With passthrough, for a writer with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
+//!   The same holds after an open with O_DIRECT under `--direct-io lenient`.
+//! - Without passthrough or with checksums, from Linux 6.6 on: for a writer with O_RDWR, O_APPEND or O_TMPFILE, an
+//!   edit in place, and a reader of a file that is empty, unlinked or being written. With `--uncached-writes`, this holds
+//!   for every writer.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use fuser::{FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen};
+
+use super::FileOpener;
+use crate::error::{Error, Result};
+use crate::format::legacy::Span;
+use crate::fuse::NO_CACHE;
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::progress::Progress;
+use crate::fuse::open_files::table::{Handle, OpenInode};
+use crate::fuse::open_files::value_file::ValueFile;
+use crate::fuse::publisher::guards::OpenRef;
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::takeover::backings::Backing;
+use crate::fuse::writes::state::{Event, InodeUse, Write};
+use crate::fuse::writes::{EntryName, Flags};
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::{NodeId, Staged};
+
+/// The reply to an open or a create: the two differ in the attributes that a create carries.
+pub(super) enum OpenReply {
+    Open(ReplyOpen),
+    Create(ReplyCreate),
+    /// An open without a kernel that asks.
+    #[cfg(test)]
+    Nobody,
+}
+
+impl Answer<OpenedFile> for OpenReply {
+    fn answer(self, opened: Result<OpenedFile>) {
+        let backing = opened.as_ref().ok().and_then(|opened| opened.handle.open.backing.as_ref()?.id());
+        match (self, &opened, backing) {
+            (OpenReply::Open(r), Err(e), _) => r.error(errno(e)),
+            (OpenReply::Open(r), Ok(o), None) => r.opened(o.fh, o.flags),
+            (OpenReply::Open(r), Ok(o), Some(id)) => r.opened_passthrough(o.fh, o.flags, id),
+            (OpenReply::Create(r), Err(e), _) => r.error(errno(e)),
+            (OpenReply::Create(r), Ok(o), None) => r.created(&o.ttl, &o.attr, Generation(0), o.fh, o.flags),
+            (OpenReply::Create(r), Ok(o), Some(id)) => {
+                r.created_passthrough(&o.ttl, &o.attr, Generation(0), o.fh, o.flags, id)
+            }
+            #[cfg(test)]
+            (OpenReply::Nobody, ..) => {}
+        }
+    }
+}
+
+/// An OPEN or a CREATE.
+#[derive(Clone, Copy)]
+pub(super) struct Opening<'a> {
+    pub(super) who: Caller,
+    pub(super) flags: Flags,
+    pub(super) reply: &'a OpenReply,
+}
+
+impl Opening<'_> {
+    pub(super) fn is_create(self) -> bool {
+        matches!(self.reply, OpenReply::Create(_))
+    }
+}
+
+/// What a new handle does.
+pub(super) enum Access {
+    Read,
+    /// It edits this file in place.
+    Edit(Arc<File>),
+    /// It writes a value that has counted it already.
+    Write(Arc<PendingWrite>),
+}
+
+impl FileOpener {
+    /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
+    fn back(&self, op: Opening, file: &File) -> Option<Backing> {
+        let backing = match op.reply {
+            _ if !self.opens.is_passthrough() => return None,
+            OpenReply::Open(r) => Backing::register(self.backings.get(), r, file),
+            OpenReply::Create(r) => Backing::register(self.backings.get(), r, file),
+            #[cfg(test)]
+            OpenReply::Nobody => return None,
+        };
+        if let Err(e) = &backing
+            && !matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+            && !self.gate.is_closed()
+        {
+            log::warn!("kernel passthrough does not work here ({e}); the daemon copies the data from now on");
+            self.opens.set_passthrough(false);
+        }
+        backing.ok()
+    }
+
+    fn new_inode(&self, node: NodeId, home: Arc<TenantEpoch>, file: ValueFile) -> OpenInode {
+        let _kept_open = self.store.tree().keep_open(node);
+        let (span, moved, backing, writing, uses) = Default::default();
+        OpenInode { node, _kept_open, home, file, span, moved, backing, writing, uses }
+    }
+
+    /// Counts one more open of an inode. The first has the kernel back it with `file`, if that `may_pass` through.
+    pub(super) fn enter(
+        &self,
+        op: Opening,
+        id: NodeId,
+        file: &Arc<File>,
+        span: Option<Span>,
+        may_pass: bool,
+    ) -> Result<OpenRef<'_>> {
+        self.publisher.open_ref(id, None).or_else(|_| {
+            let inode = self.new_inode(id, self.store.records().tenant_epoch_of(id)?, Arc::clone(file).into());
+            let backing = if may_pass && span.is_none() { self.back(op, file) } else { None };
+            self.publisher.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
+        })
+    }
+
+    /// Begins the write of a staged value.
+    pub(super) fn begin_write(
+        &self,
+        op: Opening,
+        staged: Staged,
+        name: EntryName,
+        inode: InodeUse,
+    ) -> Arc<PendingWrite> {
+        let processes = &self.opens.processes;
+        let opener = processes.of(op.who);
+        let writing =
+            self.writes.begin(staged, Write::new(name, inode, opener, op.who.tid, op.flags), processes);
+        // A look-up may come before the scanner's open.
+        if self.has_scanner.load(Ordering::Relaxed) {
+            writing.step(Event::Scanned);
+        }
+        if processes.is_io_worker(op.who) {
+            writing.watch_exit(opener);
+        }
+        writing
+    }
+
+    /// Opens a new value on an inode of its own, which counts as looked up. A value with a checksum is written through the daemon.
+    pub(super) fn open_new(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+        let id = writing.node;
+        let file = writing.file.awaited();
+        let attr = self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
+        let backing = if self.store.reader().keeps_checksums() { None } else { self.back(op, file) };
+        backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
+        let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
+        let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
+        let open = self.lookups.with_lookup(id, || self.publisher.open_ref(id, Some(&inode)))?;
+        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+    }
+
+    /// Adds a handle that reads, or edits in place.
+    pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
+        let (attr, edits) = (self.view.open_attr(&open)?.attr, matches!(access, Access::Edit(_)));
+        // A staged value is no key that could be evicted.
+        if attr.nlink > 0
+            && attr.size == 0
+            && !edits
+            && open.staged_write().is_none()
+            && !self.publisher.hold(&open)
+        {
+            return Err(Error::raced());
+        }
+        open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
+        if edits {
+            self.publisher.note_put_edited(open.node, Put::reopened);
+        }
+        if edits || attr.nlink == 0 {
+            // The kernel does not see what is written through a map, and may know a replaced inode by its successor's length.
+            self.cache.forget_attributes(open.node);
+        }
+        Ok(self.add_handle(op, open, access, attr))
+    }
+
+    pub(super) fn add_handle(
+        &self,
+        op: Opening,
+        open: OpenRef,
+        access: Access,
+        attr: FileAttr,
+    ) -> OpenedFile {
+        let (file, writing, edits) = match access {
+            Access::Read => (open.file.clone(), None, None),
+            Access::Edit(file) => (open.file.reopened(file), None, Some(open.node)),
+            Access::Write(writing) => (writing.file.clone(), Some(writing), None),
+        };
+        let (client, opened_by) = (self.opens.client(op.who), op.who.tid);
+        let progress = Progress::default();
+        let handle =
+            Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by, progress });
+        // Before `cache_flags`, so that a reader is either known to a cut-off or goes through the daemon.
+        handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
+        // No close publishes an unnamed file.
+        let is_unnamed = !self.publisher.always_syncs()
+            && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
+        let needs_flush = op.flags.writes() && !is_unnamed;
+        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
+        let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
+        self.opens.activity.note(handle.open.home.number, Instant::now());
+        let reads_through_daemon = op.flags.reads() && handle.open.backing.is_none();
+        if reads_through_daemon && op.flags.has(libc::O_DIRECT) && handle.writing.is_none() {
+            self.opens.unread.add(handle.in_batch(fh.0));
+        }
+        let attr =
+            if op.is_create() { self.view.keeping_length(handle.open.node, attr, false) } else { attr };
+        let flush = if needs_flush { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
+        let flags = self.cache_flags(&handle, op.flags, attr.size) | flush;
+        OpenedFile { attr, fh, flags, ttl: NO_CACHE, handle }
+    }
+
+    /// Whether a handle bypasses passthrough and the page cache, or keeps what is cached.
+    fn cache_flags(&self, handle: &Handle, flags: Flags, size_bytes: u64) -> FopenFlags {
+        let open = &handle.open;
+        // The kernel's cache does not see what passes it by at other times.
+        let is_passed_by =
+            || self.opens.is_passthrough() && open.span.is_none() || !self.store.tree().is_named(open.node);
+        match open.backing {
+            // The backing file and the page cache of a shared inode hold the old value.
+            _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if open.uses.cut.cause.get().is_some() => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if flags.writes() && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            // An overwrite of an empty value shares its inode, and with that its length and page cache.
+            None if size_bytes == 0 && !flags.writes() && self.cache.maps_uncached() => {
+                FopenFlags::FOPEN_DIRECT_IO
+            }
+            None if !is_passed_by() => FopenFlags::FOPEN_KEEP_CACHE,
+            Some(_) | None => FopenFlags::empty(),
+        }
+    }
+
+    /// Whether a descriptor's writes go through the daemon although its inode is passed through.
+    fn must_see_writes(&self, open: &OpenInode, flags: Flags) -> bool {
+        // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
+        let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
+        open.staged_write().is_some_and(|writing| any_length || !writing.integrity.is_left_to_kernel())
+            // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
+            || any_length && !flags.reads()
+            // A sync publishes, and is noted in the record.
+            || flags.has(libc::O_DSYNC)
+            // Each write must be refused in time.
+            || self.store.capacity().needs_grant(open.node)
+    }
+
+    /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
+    /// read at that moment would cache the old bytes.
+    fn is_uncached(&self, open: &OpenInode, flags: Flags) -> bool {
+        // The kernel pins the memory of an uncached write, and fails with EFAULT where it cannot.
+        let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
+        let writes_cached = only_makes && !self.has_uncached_writes.load(Ordering::Relaxed);
+        // Its writer may still be on the inode that it has replaced.
+        let is_written = || open.is_written() || self.writes.is_open(open.node);
+        // An inode without a key may have been told the length of its successor.
+        let may_mislead = || is_written() && !writes_cached || !self.store.tree().is_named(open.node);
+        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
+    }
+}

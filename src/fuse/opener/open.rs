@@ -1,0 +1,378 @@
+//! OPEN: which value a descriptor is opened on.
+//!
+//! An open through a descriptor that writes (`/dev/stdout`, `/dev/fd/N`) must write the same value, but looks like an open by name. So
+//! a caller that may have such a descriptor is retried, and has one if it returns without a lookup.
+//!
+//! # Opening and reopening (docs/reference/files.md)
+//!
+//! - Opening /dev/fd/N or /proc/self/fd/N gives the file that descriptor N was opened on, even if the key has
+//!   a new value by then.
+//! - If a writer's descriptor is reopened for writing, as in `echo x > /dev/stdout`, the new descriptor
+//!   writes to the same value. O_TRUNC then empties that value in place.
+//! - Reopening an O_PATH descriptor gives the key's current value. If the caller is a child of a process that
+//!   is writing the key, it can get the value that is still being written.
+//! - If a process calls stat or access at the very instant in which another process creates the key, the call
+//!   can find the file although it is not yet visible. An open of the file then fails with ENOENT.
+//!
+//! # The limit on open files (docs/reference/files.md)
+//!
+//! The daemon can use file descriptors up to its hard limit (RLIMIT_NOFILE). It refuses opens with EMFILE
+//! before it reaches that limit, so that closes still succeed. It also keeps a single client from taking all
+//! descriptors. A process gets EMFILE if it has more than 7 times as many files open as the daemon has
+//! descriptors left. A user gets EMFILE if that user's processes together have more than 15 times as many.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use fuser::{FileAttr, INodeNo, ReplyOpen};
+
+use super::FileOpener;
+use super::handles::{Access, OpenReply, Opening};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
+use crate::fuse::access::set_id;
+use crate::fuse::caller::Caller;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
+use crate::fuse::open_files::table::OpenInode;
+use crate::fuse::reply::Answer;
+use crate::fuse::scheduler::schedule::{Plan, RunOn};
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::rules::{self, Verdict, Visibility};
+use crate::fuse::writes::state::{InodeUse, Write};
+use crate::fuse::writes::ticket::Arrival;
+use crate::os;
+use crate::store::NodeId;
+use crate::workers::pool::Work;
+
+/// What a descriptor of an inode writes.
+enum Written {
+    /// A value that replaces the inode's own.
+    Replacement(Arc<PendingWrite>),
+    /// The inode's own value, which is to be emptied.
+    InPlace,
+}
+
+fn miss<T>(why: &'static str) -> Result<T> {
+    Err(Error::new(Kind::NotFound, why))
+}
+
+impl FileOpener {
+    /// OPEN.
+    pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
+        let id = match self.inodes.inode(ino) {
+            Inode::Node(id) => id,
+            Inode::Virtual(v) => return self.virtual_files.open_virtual(who, v, flags.writes(), reply),
+        };
+        let changes = flags.writes() || flags.truncates();
+        if let Some(overwrites) = (!changes).then(|| self.overwrites_to_await(who, id)).flatten() {
+            return self.retry_after(overwrites, who, id, reply);
+        }
+        let on = match () {
+            () if self.store.reader().prepares_first(id, changes) => RunOn::Pool,
+            () if !changes => RunOn::LoopIfCached,
+            // A retried overwrite may wait for readers.
+            () if flags.truncates() && who.arrival == Arrival::Found || self.store.reader().is_cold(id) => RunOn::Pool,
+            () => RunOn::Loop,
+        };
+        let work = if changes { Work::Change } else { Work::Lookup };
+        self.scheduler.schedule(
+            self,
+            Plan { on, work, waits: true, after: self.scheduler.closing_of(id) },
+            OpenReply::Open(reply),
+            move |opener, reply| opener.open_looked_up(Opening { who, flags, reply }, id),
+            move |opener, reply, done| match (opener.conclude_open(who, id, done), reply) {
+                (Err(e), OpenReply::Open(reply)) => opener.refuse_open(who, id, e, reply),
+                (done, reply) => reply.answer(done),
+            },
+        );
+    }
+
+    /// Opens what a lookup led to. A retry is the kernel's last, so a key that is gone by then is a miss.
+    pub(super) fn open_looked_up(self: &Arc<Self>, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let (who, only_reads) = (op.who, !op.flags.writes());
+        let held = self.retries.held(who, id).filter(|_| only_reads);
+        let seen = held.as_ref().and_then(|held| held.staged);
+        if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.store.tree().is_named(id) {
+            return miss("the value was still being written");
+        }
+        let has_no_key =
+            || self.view.last_name(id).is_some_and(|at| self.store.records().child(at.dir, &at.name).is_none());
+        let writes_by_path = !only_reads && who.arrival != Arrival::ByDescriptor;
+        match self.open_node(op, id) {
+            Ok(opened) => self.truncate_for_reader(op, opened),
+            // A writer goes on to the key's next value, which can vanish too. That is no miss: the open may create the key.
+            Err(e) if e.kind() == Kind::NotFound && writes_by_path && self.view.has_lost_key(id, &e) => {
+                Err(Error::raced())
+            }
+            Err(e) if e.kind() != Kind::Stale => Err(e),
+            Err(_) if held.is_some_and(|held| held.is_removed()) => miss("the key was deleted by a removal"),
+            Err(_) if who.arrival == Arrival::AfterMiss && only_reads && has_no_key() => {
+                miss("the key was created after it was looked up")
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    /// O_RDONLY|O_TRUNC empties the file in place, as truncate(2) does.
+    pub(super) fn truncate_for_reader(
+        self: &Arc<Self>,
+        op: Opening,
+        mut opened: OpenedFile,
+    ) -> Result<OpenedFile> {
+        if !op.flags.writes() && op.flags.truncates() && opened.attr.size > 0 {
+            let emptied = self.attribute_editor.set_size(op.who, opened.node(), None, 0);
+            emptied.inspect_err(|_| self.closer.release_handle(opened.fh.0, drop))?;
+            opened.attr.size = 0;
+        }
+        Ok(opened)
+    }
+
+    /// Ends the caller's retry, or begins one. A file that is open on another inode than `id` is reserved for that retry.
+    pub(super) fn conclude_open(
+        self: &Arc<Self>,
+        who: Caller,
+        id: NodeId,
+        done: Result<OpenedFile>,
+    ) -> Result<OpenedFile> {
+        match done {
+            Ok(opened) if opened.node() != id => Err(self.tickets.request_retry_to(who, id, Some(opened))),
+            Err(e) if e.kind() == Kind::Stale => Err(self.tickets.request_retry(who, id)),
+            done => {
+                self.tickets.end_retry(who);
+                done
+            }
+        }
+    }
+
+    pub(super) fn open_node(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let Opening { who, flags, .. } = op;
+        if who.arrival == Arrival::Found
+            && let Some(reserved) = self.retries.take_reserved(who, id)
+        {
+            self.lookups.release_node(id, 1);
+            return Ok(reserved.claim());
+        }
+        let open = self.opens.node(id);
+        let written = open.as_ref().and_then(|open| self.written_through(op, open));
+        let is_own = |write: &Write| write.shares_inode() && write.thread == who.tid;
+        let has_own = || Writes::joinable(who, flags, &self.writes.overwrites(id, is_own)).is_some();
+        match (&open, &written, who.arrival) {
+            (Some(open), Some(Written::Replacement(writing)), Arrival::ByDescriptor) => {
+                return self.join_shared(op, open, writing);
+            }
+            (_, Some(Written::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
+            // From its publication on it is a value like any other, though its close may not have ended yet.
+            (Some(open), ..) if self.store.tree().is_pending(id) && !has_own() => return self.open_staged(op, open),
+            _ if self.store.lifetimes().has_expired(id) && self.retries.found(who, id).is_none() => {
+                return Err(Error::lost_key());
+            }
+            _ if !flags.writes() => return self.open_to_read(op, id),
+            _ => {}
+        }
+        if let Some(own) = Writes::joinable(who, flags, &self.view.written_for(id)) {
+            match (own.state(|write| write.inode), &open) {
+                (InodeUse::Shared { old }, Some(open)) if old == id => {
+                    return self.join_shared(op, open, own);
+                }
+                // Another overwrite has replaced the inode that it shares.
+                (InodeUse::Shared { .. }, _) if who.arrival == Arrival::First => {
+                    return self.join_apart(op, own);
+                }
+                (InodeUse::Own { .. }, _)
+                    if who.arrival == Arrival::First && own.decide(rules::shares, who, flags) =>
+                {
+                    return self.reserve_share(op, own);
+                }
+                // The second lookup leads to its inode.
+                (InodeUse::Own { .. }, _) if who.arrival == Arrival::First => return Err(Error::lost_key()),
+                _ => {}
+            }
+        }
+        let may_reopen = written.is_some() && who.arrival == Arrival::First;
+        if flags.truncates() && self.unpublished_file(who, id).is_none() {
+            return self.open_replacing(op, id, may_reopen);
+        }
+        if may_reopen { Err(Error::lost_key()) } else { self.open_edited(op, id) }
+    }
+
+    /// What a caller's descriptor of this inode writes, if it has one, and if an open by name would not write that.
+    fn written_through(&self, op: Opening, open: &OpenInode) -> Option<Written> {
+        if op.who.tid == 0 || !op.flags.writes() || op.is_create() || open.admitted().is_err() {
+            return None;
+        }
+        let is_inherited = |writing: &Arc<PendingWrite>| {
+            writing.state(Write::is_open)
+                && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
+        };
+        let shared = self.writes.overwrites(open.node, rules::is_reopened);
+        // A background job has lost its parent, and nothing but its descriptor tells whose heir it is.
+        let is_left = |only: &&Arc<PendingWrite>| {
+            shared.len() == 1 && only.state(Write::is_open) && only.does_opener_run() != Some(true)
+        };
+        if let Some(writing) =
+            shared.iter().rfind(|w| is_inherited(w)).or_else(|| shared.iter().find(is_left))
+        {
+            return Some(Written::Replacement(Arc::clone(writing)));
+        }
+        let is_written =
+            || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
+        (op.flags.truncates() && self.store.tree().is_named(open.node) && is_written()).then_some(Written::InPlace)
+    }
+
+    /// One more open of a value that is written through the inode of the old one.
+    fn join_shared(
+        &self,
+        op: Opening,
+        open: &Arc<OpenInode>,
+        writing: &Arc<PendingWrite>,
+    ) -> Result<OpenedFile> {
+        let (attr, open) = (self.view.open_attr(open)?.attr, self.publisher.enter_again(open)?);
+        let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), attr.size);
+        if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
+            return self.join_apart(op, writing);
+        }
+        self.join_overwrite(op, writing)?;
+        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+    }
+
+    /// One more open of such a value, on an inode of its own.
+    fn join_apart(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+        self.join_overwrite(op, writing)?;
+        self.open_new(op, writing).inspect_err(|_| _ = writing.undo_open(op.who.tid))
+    }
+
+    /// Joins another thread's overwrite on its own inode, ahead of the retry that leads there. The kernel allows no second retry, in
+    /// case that value were written or published by then.
+    fn reserve_share(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+        self.lookups.with_lookup(writing.node, || {
+            let open = self.publisher.open_ref(writing.node, None)?;
+            let attr = self.view.open_attr(&open)?.attr;
+            writing.share(op.who, op.flags).then_some(()).ok_or_else(Error::raced)?;
+            Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+        })
+    }
+
+    fn join_overwrite(&self, op: Opening, writing: &PendingWrite) -> Result<()> {
+        if writing.share(op.who, op.flags) {
+            return Ok(());
+        }
+        if op.who.arrival != Arrival::ByDescriptor
+            && !writing.decide(rules::joins_overwrite, op.who, op.flags)
+        {
+            return Err(Error::raced());
+        }
+        // It may be published by now, and is emptied all the same.
+        writing.join(op.who, op.flags.without_truncation())?;
+        if op.flags.truncates() {
+            let emptied = self.store.capacity().resize(writing.node, writing.file.awaited(), 0, || writing.truncate(0));
+            emptied.unwrap_or_else(|e| writing.integrity.fail(&e));
+            self.view.changed_behind(writing);
+        }
+        Ok(())
+    }
+
+    /// OPEN of a staged value's own inode. The value may be published or discarded at any moment.
+    fn open_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
+        stall!("open.unfinished");
+        let writing = open.writing.as_ref().ok_or_else(Error::raced)?;
+        let (relation, is_empty) = (writing.relation(op.who), writing.is_empty());
+        match writing.state(|write| rules::open_staged(write, op.flags, relation, op.who.arrival, is_empty)) {
+            Verdict::Join if !writing.decide(rules::is_second_put, op.who, op.flags) => {
+                self.join_staged(op, open).map(OpenedFile::claim)
+            }
+            Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => self.stage_on_inode(op, open),
+            Verdict::Retry => Err(Error::lost_key()),
+            Verdict::Miss => miss("the value is still being written"),
+        }
+    }
+
+    /// One more open of an inode whose value is not published yet.
+    pub(super) fn join_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
+        open.admitted()?;
+        let (writing, open) =
+            (open.writing.clone().ok_or_else(Error::raced)?, self.publisher.enter_again(open)?);
+        if op.flags.reads() {
+            self.store.survivors().note_readable(
+                writing.node,
+                &writing.integrity,
+                writing.file.ignoring_data(),
+            );
+        }
+        if !op.flags.writes() {
+            return self.open_existing(op, open, Access::Read);
+        }
+        // Nothing may fail once the handle is counted.
+        let attr = self.view.open_attr(&open)?.attr;
+        writing.join(op.who, op.flags)?;
+        let size = if op.flags.truncates() { 0 } else { attr.size };
+        Ok(self.add_handle(op, open, Access::Write(writing), FileAttr { size, ..attr }))
+    }
+
+    fn open_to_read(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let (who, opener) = (op.who, self.opens.processes.opener(op.who));
+        if let Ok(open) = self.publisher.open_ref(id, None) {
+            if self.store.tree().is_named(id) {
+                self.store.hits().touch(id, opener);
+                let opened = self.open_existing(op, open, Access::Read)?;
+                self.store.hits().count_read_bytes(id, opened.attr.size);
+                return Ok(opened);
+            }
+            // After a last close, or an unlink in `by-key`, a path may still lead here.
+            open.admitted()?;
+            let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
+            rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
+            return self.open_existing(op, open, Access::Read);
+        }
+        let (file, span) = match (self.store.reader().open_value(id, opener)?, self.retries.found(who, id)) {
+            (Some(value), _) => (Arc::new(value.file), value.span),
+            (None, Some(held)) => (held.file, None),
+            (None, None) if !rules::reads_successor(who.arrival) => return Err(Error::lost_key()),
+            (None, None) => self.open_successor(op, id).map(|next| (next.file, next.span))?,
+        };
+        self.opens.spare_descriptors(who, &file)?;
+        self.open_existing(op, self.enter(op, id, &file, span, true)?, Access::Read)
+    }
+
+    /// The file of an inode without a published value, for a caller that opens it again through a descriptor.
+    fn unpublished_file(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
+        let open = (who.arrival == Arrival::ByDescriptor).then(|| self.opens.node(id))??;
+        let is_usable = open.span.is_none()
+            && open.admitted().is_ok()
+            && (!self.store.tree().is_named(id) || self.store.tree().is_pending(id));
+        is_usable.then(|| Arc::clone(open.file.awaited()))
+    }
+
+    /// Opens a value to edit it in place, also one that has lost its key since the caller found or opened it. O_TRUNC comes here only
+    /// through a descriptor.
+    fn open_edited(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let (who, reads) = (op.who, op.flags.is_read_write() && !op.flags.truncates());
+        let file = match self.store.editor().begin_edit_by(id, self.opens.processes.opener(who), reads)? {
+            Some((file, _)) => file,
+            None => {
+                let held = self.retries.found(who, id).map(|held| held.file);
+                let unlinked = held.or_else(|| self.unpublished_file(who, id));
+                let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::lost_key)?)?);
+                self.store.editor().begin_nameless_edit(id, &file)?;
+                file
+            }
+        };
+        let open = || {
+            self.opens.node(id).map_or(Ok(()), |open| open.check_record(&file))?;
+            if op.flags.truncates() {
+                os::truncate(&*file, 0)?;
+            }
+            // Its holes may be filled through a mapping, unseen.
+            self.store.capacity().grant(id, &file, 0)?;
+            set_id::drop_from(who, &file)?;
+            self.opens.spare_descriptors(who, &file)?;
+            let open = self.enter(op, id, &file, None, !self.store.reader().keeps_checksums())?;
+            if open.backing.is_some() && self.store.reader().keeps_checksums() {
+                // The kernel lets the file be mapped, and does not say for how long: also after the last close.
+                self.store.reader().note_unseen(id);
+            }
+            self.open_existing(op, open, Access::Edit(Arc::clone(&file)))
+        };
+        open().or_else(|e| self.store.editor().end_edit(id, &file).and(Err(e)))
+    }
+}

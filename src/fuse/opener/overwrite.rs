@@ -1,0 +1,345 @@
+//! OPEN with O_TRUNC of a key that exists: the new value goes to staging, and readers keep the old one until the close.
+//!
+//! The kernel takes an inode that is opened so for empty, and cuts its cache, its maps and copy_file_range(2) to that length. So a writer
+//! gets an inode of its own: its open is retried, and the second lookup leads there. All other lookups find the old value.
+//!
+//! But locks belong to the inode. The writer of what may be a lock file shares it, with a handle of `FOPEN_DIRECT_IO`, so that its writes
+//! come to the daemon. So does a writer that cannot be retried. At publication a new node takes the name, and the close is answered when
+//! the kernel has forgotten the old entry.
+//!
+//! # Overwrites (docs/reference/writing.md)
+//!
+//! Until the writer of an [overwrite](../semantics.md#overwrites) closes the file, the new value is visible
+//! only through the descriptors that the writing process has opened for writing. A system call that races
+//! with the replacement acts on one complete value, either the old value or the new value.
+//!
+//! If a key is evicted while a process overwrites it, an unlink or rename of the key by that process fails
+//! with ENOENT. The process's close still stores the new value under the key. The same happens if the key is
+//! unlinked during the open that starts the overwrite.
+//!
+//! Two races can make the open of an overwrite fail:
+//!
+//! - If the key is unlinked and created again while the open is in progress, the kernel does not let fencefs
+//!   use a new inode. The open then waits up to 1 s for the readers that use the page cache to close the
+//!   file. An open with O_RDWR waits for all readers. If such a reader still has the file open after that
+//!   second, the open fails with EBUSY.
+//! - An open that races with a removal can fail with ESTALE.
+//!
+//! # Two values on one inode (docs/reference/writing.md)
+//!
+//! An overwrite normally gives the new value its own inode. It does not if the writer is
+//! [outside the daemon's PID namespace](#clients-outside-the-daemons-pid-namespace), or in the first
+//! [race](#overwrites) above. In three more cases, the new value shares one inode until the close with the
+//! *other value*, which is the key's current value or that of another writer:
+//!
+//! - Empty key: The key's current value is empty.
+//! - New key: Another process has created the key, and has not written to it yet.
+//! - Short value: The key's current value has at most 512 bytes, nobody is reading it, the writer opens it
+//!   with O_WRONLY, and the mount uses passthrough.
+//!
+//! In all three cases, these things can happen:
+//!
+//! - While the writer is in fallocate or ftruncate, stat and fstat can show other processes the length of the
+//!   writer's value, or 0. They can also do so if the writer keeps a memory map after its close, until the
+//!   writer calls msync or munmap.
+//! - A write with `RWF_APPEND` can land at the offset where the other value ends. O_APPEND works correctly.
+//!
+//! With an empty key, these things can happen:
+//!
+//! - With passthrough, the writer gets SIGBUS from its memory map if another descriptor had the key open
+//!   first.
+//! - If the writer maps the file and a second process overwrites the key too, the writer's close fails with
+//!   EBUSY.
+//! - Data that the writer stores to its map after the close appears only at msync or munmap.
+//!
+//! With a new key, these things can happen:
+//!
+//! - If the first writer has published a value of more than 512 bytes, an open for reading waits up to 1 s
+//!   for the second writer to close the file.
+//! - `copy_file_range` can stop at the length of the other value.
+//! - With passthrough, a memory map of the writer's /dev/fd/N shows the other value.
+//! - Without passthrough, a writer that has mapped the file can get SIGBUS, or lose stores to the map, at the
+//!   instant in which another process creates the same key.
+//!
+//! With an empty key or a new key, these things can happen if the mount has no passthrough or uses checksums:
+//!
+//! - sendfile can stop at the length of the other value, or send zeros.
+//! - A reader can get SIGBUS from its memory map beyond the length of the other value.
+//! - A write that follows the publication of the value reaches a reader's memory map some milliseconds late.
+//!
+//! With a short value, these things can happen:
+//!
+//! - stat and fstat in the writing process show the length of the new value.
+//! - `copy_file_range` can stop at the length of the other value.
+//! - A memory map or a read-only open of the writer's /dev/fd/N shows the old value.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::ReplyOpen;
+
+use super::FileOpener;
+use super::handles::{Access, Opening};
+use crate::at_once::may_block;
+use crate::error::{Error, Kind, Result};
+use crate::format::legacy::Span;
+use crate::fuse::access::set_id;
+use crate::fuse::caller::Caller;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::OpenInode;
+use crate::fuse::writes::EntryName;
+use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
+use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
+use crate::fuse::writes::ticket::Arrival;
+use crate::key::RecordKind;
+use crate::os::{self, Attr};
+use crate::store::{NodeId, Owner, Staged};
+
+/// How long an overwrite and the readers of the inode that it shares wait for each other. On a busy host they may be without a processor for long.
+const READERS_WAIT: Duration = Duration::from_secs(1);
+const READERS_POLL: Duration = Duration::from_micros(200);
+
+/// An open value: its node, the file that holds it, and where.
+pub(super) struct Value {
+    node: NodeId,
+    pub(super) file: Arc<File>,
+    attr: Attr,
+    pub(super) span: Option<Span>,
+}
+
+impl Value {
+    pub(super) fn of(node: NodeId, file: &Arc<File>) -> Result<Value> {
+        Ok(Value { node, attr: os::stat(&**file)?, file: Arc::clone(file), span: None })
+    }
+}
+
+impl FileOpener {
+    /// Opens the value of a node, unless that has lost its key.
+    pub(super) fn value(&self, node: NodeId) -> Result<Option<Value>> {
+        let value = self.store.reader().open_without_hit(node, None)?;
+        Ok(value.map(|value| Value { node, file: Arc::new(value.file), attr: value.attr, span: value.span }))
+    }
+
+    /// The value that stands where an inode lost its key.
+    pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<Value> {
+        let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
+        let next = self.value(self.store.tree().successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
+        if rules::reads_successor(op.who.arrival) {
+            // The kernel has checked only the old value's permissions.
+            self.access.may_use(op.who, next.node, &next.file, op.flags)?;
+        }
+        Ok(next)
+    }
+
+    /// O_TRUNC of an existing key. A caller that `may_reopen` a descriptor is retried in any case.
+    pub(super) fn open_replacing(&self, op: Opening, id: NodeId, may_reopen: bool) -> Result<OpenedFile> {
+        let old = match (self.value(id)?, self.retries.found(op.who, id)) {
+            (Some(value), _) => value,
+            (None, Some(held)) => Value::of(id, &held.file)?,
+            (None, None) => self.open_successor(op, id)?,
+        };
+        if old.node != id && self.missed_share(op, &old) {
+            return Err(Error::lost_key());
+        }
+        let is_read = self.opens.node(old.node).is_some_and(|open| open.is_read());
+        let mapped =
+            self.view.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
+        let verdict = rules::overwrite(Overwrite {
+            flags: op.flags,
+            arrival: op.who.arrival,
+            via: match op.who.tid {
+                _ if op.is_create() => Via::Create,
+                0 => Via::AnonymousOpen,
+                _ => Via::Open,
+            },
+            old_bytes: old.attr.size_bytes.max(mapped.map_or(0, |writing| writing.attr().size_bytes)),
+            is_cached: self
+                .opens
+                .node(id)
+                .map_or(!self.opens.is_passthrough() || old.span.is_some(), |o| o.backing.is_none()),
+            is_only_read: is_read && self.writes.overwrites(old.node, Write::is_staged).is_empty(),
+            is_replaced: old.node != id,
+            may_reopen,
+        });
+        match verdict {
+            // A reservation is open from now on, so that a hand-over of the mount waits for it.
+            OverwriteVerdict::OwnInode | OverwriteVerdict::RetryToOwnInode => {
+                let writing = self.begin_overwrite(op, &old, InodeUse::Own { old: old.node })?;
+                let opened = self.open_new(op, &writing)?;
+                match self.register(op, &old, &writing) {
+                    Ok(()) => Ok(opened),
+                    Err(e) => Err(e).inspect_err(|_| self.tickets.cancel(Some(opened))),
+                }
+            }
+            OverwriteVerdict::Retry => Err(Error::lost_key()),
+            OverwriteVerdict::ShareInode => self.open_shared(op, id, &old),
+            OverwriteVerdict::ShareInodeAfterReaders => {
+                self.outwait_readers(op, id).and_then(|()| self.open_shared(op, id, &old))
+            }
+        }
+    }
+
+    /// Whether another thread has an overwrite of `old` that this open would share if it began again.
+    fn missed_share(&self, op: Opening, old: &Value) -> bool {
+        let shares = |other: &Arc<PendingWrite>| {
+            !other.is_created()
+                && !other.integrity.is_doomed()
+                && other.decide(rules::shares, op.who, op.flags)
+        };
+        op.who.arrival == Arrival::First
+            && !op.is_create()
+            && self.view.written_for(old.node).iter().any(shares)
+            && !self.store.tree().is_pending(old.node)
+    }
+
+    /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
+    fn outwait_readers(&self, op: Opening, id: NodeId) -> Result<()> {
+        self.cache.note_replaced(id);
+        let (handles, until) = (self.opens.handles().into_iter(), Instant::now() + READERS_WAIT);
+        let readers: Vec<u64> =
+            handles.filter(|(_, h)| h.written_node() == id).map(|(number, _)| number).collect();
+        let is_read = || readers.iter().any(|number| self.opens.handle(*number).is_some());
+        while is_read() && Instant::now() < until {
+            may_block("waiting for readers")?;
+            std::thread::sleep(READERS_POLL);
+        }
+        // A caller in a foreign PID namespace never gets an inode of its own, so it is refused only if it may map the file.
+        let why = "the key is being read, and this overwrite cannot get an inode of its own";
+        let is_refused = (op.who.tid != 0 || op.flags.is_read_write()) && is_read();
+        if is_refused { Err(Error::new(Kind::Locked, why)) } else { Ok(()) }
+    }
+
+    /// The overwrites that a reader's open waits for, if there are any.
+    pub(super) fn overwrites_to_await(&self, who: Caller, id: NodeId) -> Option<Vec<Arc<PendingWrite>>> {
+        let overwrites =
+            self.writes.overwrites(id, |write| rules::disturbs_reader(write, who.tid, who.arrival));
+        let open = overwrites
+            .first()
+            .and_then(|_| self.opens.node(id))
+            .filter(|open| open.staged_write().is_none())?;
+        self.view
+            .content_attr(&open)
+            .is_ok_and(|value| value.size_bytes > rules::PID_FILE_BYTES)
+            .then_some(overwrites)
+    }
+
+    /// Has the kernel look a reader's key up again once these overwrites have ended, or after [`READERS_WAIT`].
+    pub(super) fn retry_after(
+        self: &Arc<Self>,
+        overwrites: Vec<Arc<PendingWrite>>,
+        who: Caller,
+        id: NodeId,
+        reply: ReplyOpen,
+    ) {
+        let opener = Arc::clone(self);
+        self.workers.run_waiting(move || {
+            opener
+                .writes
+                .wait_for(&overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(), READERS_WAIT);
+            opener.refuse_open(who, id, opener.tickets.request_retry(who, id), reply);
+        });
+    }
+
+    /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
+    /// of which each writes its own.
+    pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
+        let (old, _open) =
+            (Value::of(made.node, made.file.ignoring_data())?, self.publisher.enter_again(made)?);
+        if made.backing.is_none() {
+            self.cache.note_replaced(made.node);
+        }
+        // Once it is published it may have readers, whose cache the kernel would empty.
+        if self.store.tree().is_pending(made.node) {
+            self.open_shared(op, old.node, &old)
+        } else {
+            Err(Error::raced())
+        }
+    }
+
+    /// Opens the inode of the old value for its replacement.
+    fn open_shared(&self, op: Opening, id: NodeId, old: &Value) -> Result<OpenedFile> {
+        // A map would be of the backing file, which is the old value. Its writer's last close is about to give that up.
+        let is_closing = |write: &Write| write.last_close == LastClose::Running;
+        if self.opens.node(id).is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
+        {
+            return Err(Error::raced());
+        }
+        let open = self.enter(op, id, &old.file, old.span, !op.flags.is_read_write())?;
+        let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), old.attr.size_bytes);
+        if may_map_old && op.who.arrival != Arrival::ByDescriptor {
+            // A reader has opened the inode since the wait for its readers.
+            return Err(Error::raced());
+        }
+        if old.attr.size_bytes == 0 && !self.publisher.hold(&open) {
+            log::debug!("an empty value was evicted while it was opened");
+        }
+        let writing = self.begin_overwrite(op, old, InodeUse::Shared { old: id })?;
+        self.register(op, old, &writing).inspect_err(|_| self.publisher.discard(&writing))?;
+        if open.backing.is_none() {
+            self.cache.note_replaced(id);
+        }
+        if let crowd @ [_, _, ..] = &self.view.writes_on(id)[..] {
+            crowd.iter().for_each(|writing| _ = writing.step(Event::Crowded));
+        }
+        // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
+        self.cache.forget_attributes(id);
+        Ok(self.add_handle(op, open, Access::Write(writing), self.view.value_attr(id, old.attr, true)))
+    }
+
+    /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
+    fn place_of(&self, old: &Value) -> Result<EntryName> {
+        self.view.last_name(self.store.tree().overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
+    }
+
+    /// A new value for a key, with the owner and the attributes of the old one.
+    pub(super) fn stage_replacement(&self, who: Caller, old: &Value, at: &EntryName) -> Result<Staged> {
+        let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
+        let mut staged =
+            self.store.writer().stage(at.dir, &at.name, RecordKind::File, Owner { mode, ..Owner::from(&old.attr) })?;
+        self.opens.spare_descriptors(who, staged.file())?;
+        staged.inherit_from(&old.file, &old.attr)?;
+        staged.opener = self.opens.processes.opener(who);
+        staged.overwrites = Some(old.attr.mode & 0o7777 & !mode);
+        Ok(staged)
+    }
+
+    fn begin_overwrite(&self, op: Opening, old: &Value, inode: InodeUse) -> Result<Arc<PendingWrite>> {
+        let at = self.place_of(old)?;
+        let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
+        if old.attr.size_bytes == 0 {
+            writing.step(Event::Truncated(Truncation::OfNothing));
+        }
+        Ok(writing)
+    }
+
+    /// Makes a new value follow its key through renames and unlinks.
+    fn register(&self, op: Opening, old: &Value, writing: &PendingWrite) -> Result<()> {
+        let at = writing.place();
+        let names = [&at];
+        stall!("overwrite.staged");
+        // A create holds the name already.
+        let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
+        // The store moves a staged value with its name, also while that name is another file's.
+        let was_moved = self.view.last_name(writing.node).as_ref() != Some(&at);
+        // If it has missed a rename or followed a wrong one, it would replace another file.
+        if self.place_of(old)? != at || was_moved || self.missed_share(op, old) {
+            return Err(Error::raced());
+        }
+        self.writes.list(writing.node);
+        drop(name);
+        // The kernel has checked the old value only, so a file that was renamed over it meanwhile may refuse the writer.
+        let mut checked = vec![Some(old.node), self.store.tree().overwritten_by(old.node)];
+        while let Some(now) = self.store.records().child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
+        {
+            if !self.store.records().is_directory(now)
+                && let Ok(Some(file)) = self.store.attributes().attribute_file(now)
+            {
+                self.access.may_use(op.who, now, &file, op.flags)?;
+            }
+            checked = vec![Some(now), self.store.tree().overwritten_by(now)];
+        }
+        Ok(())
+    }
+}

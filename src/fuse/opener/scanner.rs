@@ -1,0 +1,75 @@
+//! Opens that fanotify(7) makes for an on-access scanner.
+//!
+//! The kernel opens a file for the scanner by its inode, whenever the scanner reads the event, and does not retry. The file may be
+//! unpublished or long gone by then. An error would deny the call that caused the event, and some scanners exit at it. So an open that
+//! would fail is granted if it is a scanner's. Only root can be such a scanner.
+//!
+//! # Virus scanners (docs/reference/operations.md)
+//!
+//! On-access scanners that use fanotify(7), such as ClamAV's `clamonacc`, may watch the mount.
+//! If the scanner must approve each file access, every write waits for it.
+//!
+//! - The daemon recognises a scanner by the system call that the scanner is in.
+//!   For that, the daemon must run as root and see the host's processes.
+//! - A scanner gets a descriptor for each file that fanotify reports to it, even for a file that is still
+//!   being written.
+//!   Programs that open a file by its name still never read a half-written file.
+//! - If the file is already gone when the scanner gets its descriptor, reads from that descriptor fail.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use fuser::{FileHandle, FopenFlags, ReplyOpen};
+
+use super::FileOpener;
+use super::handles::{Access, OpenReply, Opening};
+use crate::error::Error;
+use crate::fuse::caller::Caller;
+use crate::fuse::open_files::table::NO_FLUSH_BIT;
+use crate::fuse::reply::Answer;
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::state::Event;
+use crate::fuse::writes::ticket::Call;
+use crate::os::calling_thread;
+use crate::store::NodeId;
+
+impl FileOpener {
+    /// Answers an OPEN of `id` with the error `e`, unless it is a scanner's.
+    pub(crate) fn refuse_open(self: &Arc<Self>, who: Caller, id: NodeId, e: Error, reply: ReplyOpen) {
+        let reply = OpenReply::Open(reply);
+        if who.tid == 0 || matches!(who.call, Call::Open(flags) if flags.truncates()) {
+            return reply.answer(Err(e));
+        }
+        let opener = Arc::clone(self);
+        self.workers.run_waiting(move || match calling_thread::is_reading(who.tid) {
+            true => opener.open_for_scanner(who, id, reply),
+            false => reply.answer(Err(e)),
+        });
+    }
+
+    /// A scanner gets the content of an inode that is open. For any other it gets a handle whose reads fail.
+    fn open_for_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
+        self.tickets.end_retry(who);
+        let opened = self.publisher.open_ref(id, None).and_then(|open| {
+            if let Some(writing) = open.staged_write() {
+                self.has_scanner.store(true, Ordering::Relaxed);
+                writing.step(Event::Scanned);
+                self.store.survivors().note_readable(
+                    writing.node,
+                    &writing.integrity,
+                    writing.file.ignoring_data(),
+                );
+            }
+            let op = Opening { who, flags: Flags(libc::O_RDONLY), reply: &reply };
+            self.open_existing(op, open, Access::Read)
+        });
+        match (opened, reply) {
+            (Err(_), OpenReply::Open(reply)) => {
+                // The table numbers its handles from 1.
+                let unused = FileHandle(self.inodes.incarnation().mark(NO_FLUSH_BIT));
+                reply.opened(unused, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH);
+            }
+            (opened, reply) => reply.answer(opened),
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! TMPFILE: a staged value without a name, which only a link publishes (`namespace/link.rs`).
+//!
+//! # Unnamed files (docs/reference/writing.md)
+//!
+//! If the link of a [file that was opened with O_TMPFILE](../semantics.md#unnamed-files) fails with an error
+//! of a close, such as ENOSPC, fencefs discards the value. These errors only refuse the link, and leave the
+//! file as it is:
+//!
+//! - EEXIST: The key exists, or somebody is writing it.
+//! - EXDEV: The new name is in another tenant.
+//! - EPERM: The new name is in the directory `by-key`.
+//! - EPERM or EXDEV: The file has been linked before, or its only remaining descriptors were opened with
+//!   O_PATH.
+//! - ENOENT: The file was opened with O_EXCL, which forbids a link.
+//!
+//! These rules apply too:
+//!
+//! - After the link, writes through the descriptor edit the published value in place. Closing the descriptor
+//!   reports no error, so call fsync to check those writes.
+//! - The link fails with ESTALE if the tenant was cleared, or the daemon crashed, since the file was opened.
+//! - A hand-over to a new daemon waits for an unnamed file in the same way as for any other file that is
+//!   being written.
+//! - For the limits on space, an unnamed file counts as a write in progress.
+//! - An unnamed file does not prevent the removal of the directory in which it was opened.
+//! - O_TMPFILE fails with EOPNOTSUPP before Linux 6.1, in the root of the mount, and in `.fencefs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fuser::{INodeNo, ReplyCreate};
+
+use super::FileOpener;
+use super::handles::{OpenReply, Opening};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Inode;
+use crate::fuse::access::permissions::NewMode;
+use crate::fuse::locked_dirs::Locked;
+use crate::fuse::open_files::opened::OpenedFile;
+use crate::fuse::reply::Answer;
+use crate::fuse::scheduler::schedule::send;
+use crate::fuse::writes::state::{Event, InodeUse, Origin};
+use crate::fuse::writes::{EntryName, Flags};
+use crate::store::ROOT;
+
+/// How long the kernel may cache a new file's attributes: long enough for the permission check that ends its open.
+const ATTR_TTL: Duration = Duration::from_millis(50);
+
+impl FileOpener {
+    /// TMPFILE. The kernel holds no lock for it.
+    pub(crate) fn tmpfile(self: &Arc<Self>, locked: Locked, mode: NewMode, flags: Flags, reply: ReplyCreate) {
+        let (who, [dir, _], reply) = (locked.who, locked.dirs, OpenReply::Create(reply));
+        if !matches!(self.inodes.inode(dir), Inode::Node(id) if id != ROOT) {
+            // Programs fall back to a named file on this errno, and `by-key` takes one.
+            return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
+        }
+        let run = move |opener: &Arc<Self>, reply: &_| {
+            opener.create_unnamed(Opening { who, flags, reply }, dir, mode)
+        };
+        self.scheduler.schedule(self, self.scheduler.plan_locked(locked), reply, run, send);
+    }
+
+    fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
+        let dir = self.inodes.node(dir)?;
+        let staged =
+            self.access.new_owner(op.who, dir, mode)?.stage(|owner| self.store.writer().stage_unnamed(dir, owner))?;
+        self.opens.spare_descriptors(op.who, staged.file())?;
+        let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
+        writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
+        let mut opened = self.open_new(op, &writing)?;
+        opened.ttl = ATTR_TTL;
+        Ok(opened)
+    }
+}

@@ -1,0 +1,198 @@
+//! `--defer-temp-files`: a closed temporary file waits in staging, so that its rename publishes it in one step.
+//!
+//! To every other request such a value counts as published: a request that names it publishes it first (`scheduler/pending_close.rs`). So do
+//! the timer and the end of the mount.
+//!
+//! # Temporary files (docs/reference/writing.md)
+//!
+//! With `--defer-temp-files`, the close of a [temporary file](../semantics.md#temporary-files) reserves space
+//! for the value and reports errors as usual, but does not publish the value. If anything else uses the
+//! file's name or its directory before the writer's rename, fencefs first publishes the file under its
+//! temporary name. fencefs also does that if no rename comes within 0.1 s.
+//!
+//! - Until the first write, the file's timestamps can be some seconds earlier than its creation.
+//! - `fencefs status` counts the file among the stored keys only once the file is published.
+//!
+//! With `--durability fsync`, with `--checksum on`, or on a nearly full disk, the close publishes a temporary
+//! file like any other file. Files that are created in `by-key` are never deferred.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
+
+use super::ValuePublisher;
+use crate::error::Result;
+use crate::fuse::caller::Caller;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::Handle;
+use crate::fuse::writes::state::{Action, Event, Write};
+use crate::os::Attr;
+use crate::store::NodeId;
+use crate::sync::Mutex;
+use crate::workers::pool::Work;
+
+/// How long a closed temporary file waits for its rename, at least. It waits at most twice as long.
+const RENAME_WAIT: Duration = Duration::from_millis(50);
+/// The most values that wait at once. Each keeps a descriptor open.
+const MOST_DEFERRED: usize = 256;
+
+/// The values whose publication is deferred.
+#[derive(Default)]
+pub(super) struct Deferred {
+    is_enabled: AtomicBool,
+    list: Mutex<List>,
+}
+
+tables!(Deferred { list });
+
+#[derive(Default)]
+struct List {
+    entries: HashMap<NodeId, Entry>,
+    has_timer: bool,
+    /// The pool is publishing overdue values. One job at a time, so that a hung disk takes one thread.
+    is_publishing: bool,
+}
+
+tables!(List { entries });
+
+struct Entry {
+    writing: Arc<PendingWrite>,
+    closed_at: Instant,
+    /// The handle whose RELEASE was answered. It is ended after the publication.
+    released: Option<Arc<Handle>>,
+}
+
+impl Deferred {
+    fn older_than(&self, age: Duration) -> Vec<Arc<PendingWrite>> {
+        let list = self.list.lock();
+        let due = list.entries.values().filter(|entry| entry.closed_at.elapsed() >= age);
+        due.map(|entry| Arc::clone(&entry.writing)).collect()
+    }
+}
+
+impl ValuePublisher {
+    /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop; whether it did. The value's room is
+    /// reserved now, so that the close reports a lack of it.
+    pub(crate) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
+        let may_defer = writing.state(Write::may_be_deferred)
+            && self.is_alone_under_name(writing)
+            && self.deferred.list.lock().entries.len() < MOST_DEFERRED
+            && !self.gate.is_closed();
+        if !may_defer
+            || !self.store.writer().hold_room(&mut writing.staged.lock(), attr)?
+            || writing.step(Event::Deferred) == Action::Refuse
+        {
+            return Ok(false);
+        }
+        stall!("close.deferred");
+        let mut list = self.deferred.list.lock();
+        let entry = Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        list.entries.insert(writing.node, entry);
+        if !std::mem::replace(&mut list.has_timer, true) {
+            let publisher = Arc::downgrade(self);
+            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue());
+        }
+        Ok(true)
+    }
+
+    /// Whether neither a key nor another staged value has a write's name.
+    fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
+        let at = writing.place();
+        self.writes.staged(at.dir, Some(&at.name)).len() == 1 && self.store.records().child(at.dir, &at.name).is_none()
+    }
+
+    /// The timer's task. It ends when no value waits.
+    fn publish_overdue(self: Arc<Self>) -> Option<Duration> {
+        let due = self.deferred.older_than(RENAME_WAIT);
+        let mut list = self.deferred.list.lock();
+        list.has_timer = !list.entries.is_empty();
+        let pause = list.has_timer.then_some(RENAME_WAIT);
+        if due.is_empty() || std::mem::replace(&mut list.is_publishing, true) {
+            return pause;
+        }
+        drop(list);
+        Arc::clone(&self).workers.run_as(Work::Free, move || {
+            stall!("close.overdue");
+            self.publish_deferred(&due);
+            self.deferred.list.lock().is_publishing = false;
+        });
+        pause
+    }
+
+    /// Keeps the handle of a deferred value whose last RELEASE has come.
+    pub(crate) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
+        let new = || Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
+        // It may have been published since the RELEASE arrived.
+        self.end_deferral(writing);
+    }
+
+    /// Takes the deferred value that a rename of `name` in `dir` will publish out of the closes that the rename waits for.
+    pub(crate) fn take_renamed(
+        &self,
+        closing: &mut Vec<Arc<PendingWrite>>,
+        who: Caller,
+        (dir, name): (NodeId, &[u8]),
+    ) -> Option<Arc<PendingWrite>> {
+        let is_source =
+            |write: &Write| write.is_deferred() && write.name.dir == dir && *write.name.name == *name;
+        let is_renamed = |writing: &Arc<PendingWrite>| {
+            writing.state(is_source) && writing.is_opener(who) && self.is_alone_under_name(writing)
+        };
+        closing.iter().position(is_renamed).map(|at| closing.swap_remove(at))
+    }
+
+    /// Publishes those of `writes` that are deferred under their temporary names. Not for the event loop.
+    pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
+        for writing in writes {
+            if writing.state(Write::is_deferred) {
+                self.publish_unasked(writing);
+            }
+            self.end_deferral(writing);
+        }
+    }
+
+    /// Publishes every deferred value. Not for the event loop.
+    pub(crate) fn publish_all_deferred(self: &Arc<Self>) {
+        self.publish_deferred(&self.deferred.older_than(Duration::ZERO));
+    }
+
+    /// Does the work of a deferred value's RELEASE, once the value is published or discarded.
+    pub(crate) fn end_deferral(self: &Arc<Self>, writing: &PendingWrite) {
+        let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
+        let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
+        let publisher = Arc::clone(self);
+        let finish =
+            move || publisher.cache.after_forgetting(publisher.finish(&handle, Action::Finish), || ());
+        if self.store.disk().has_ample_room() && self.workers.is_quick() {
+            finish()
+        } else {
+            self.workers.run_as(Work::Free, finish)
+        }
+    }
+
+    /// Makes the file of the next put ahead, unless that could keep the event loop waiting.
+    pub(crate) fn prepare_next_temporary(&self) {
+        if self.defers_temp_files() && self.workers.is_quick() {
+            self.store.writer().prepare_next_temporary();
+        }
+    }
+
+    /// Whether the mount has `--defer-temp-files`.
+    pub(crate) fn defers_temp_files(&self) -> bool {
+        self.deferred.is_enabled.load(Ordering::Relaxed)
+    }
+
+    /// FSYNCDIR. Not for the event loop.
+    pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
+        self.publish_all_deferred();
+        self.store.horizon().sync_names()
+    }
+
+    /// Sets `--defer-temp-files`.
+    pub(crate) fn set_defers_temp_files(&self, defers: bool) {
+        self.deferred.is_enabled.store(defers, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,78 @@
+//! Counts that an open takes on its way. Each is given back on drop, unless the answer passes it to the kernel.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::ValuePublisher;
+use crate::error::{Error, Result};
+use crate::fuse::open_files::table::OpenInode;
+use crate::fuse::writes::state::Write;
+use crate::store::NodeId;
+
+/// One open of an inode.
+#[must_use]
+pub(crate) struct OpenRef<'a> {
+    /// `None` once a handle has the count.
+    publisher: Option<&'a ValuePublisher>,
+    open: Arc<OpenInode>,
+}
+
+impl OpenRef<'_> {
+    /// Passes the count to a handle, whose RELEASE returns it.
+    pub(crate) fn keep(mut self) -> Arc<OpenInode> {
+        self.publisher = None;
+        Arc::clone(&self.open)
+    }
+}
+
+impl Deref for OpenRef<'_> {
+    type Target = Arc<OpenInode>;
+
+    fn deref(&self) -> &Arc<OpenInode> {
+        &self.open
+    }
+}
+
+impl Drop for OpenRef<'_> {
+    fn drop(&mut self) {
+        self.publisher.inspect(|publisher| publisher.leave(&self.open));
+    }
+}
+
+impl ValuePublisher {
+    /// Counts an open of a node, through `fresh` unless it is open already.
+    pub(crate) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
+        self.opens
+            .enter(id, fresh)
+            .map(|open| OpenRef { publisher: Some(self), open })
+            .ok_or_else(Error::raced)
+    }
+
+    /// Counts one more open of `open`. Fails if it was closed since: a later open of the node has another file.
+    pub(crate) fn enter_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
+        Some(self.open_ref(open.node, None)?).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(Error::raced)
+    }
+
+    /// Keeps an empty value from eviction until its inode's last close; whether it still has its key. The kernel does not tell
+    /// which files are locked, so every empty value is treated as a lock file.
+    pub(crate) fn hold(&self, open: &OpenInode) -> bool {
+        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.store.tree().hold(open.node);
+        open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
+        is_held
+    }
+
+    /// Returns the count of a handle.
+    pub(crate) fn leave(&self, open: &OpenInode) {
+        if !self.opens.leave(open) {
+            return;
+        }
+        if open.uses.is_held.load(Ordering::Acquire) {
+            self.store.tree().let_go(open.node);
+        }
+        open.writing
+            .iter()
+            .filter(|made| made.state(Write::is_abandoned))
+            .for_each(|made| self.discard(made));
+    }
+}

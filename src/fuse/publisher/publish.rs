@@ -1,0 +1,116 @@
+//! Publishing and discarding a staged value. `writes::state` decides which close does it; a rename and the sync of a new key do too.
+
+use std::sync::atomic::Ordering;
+
+use super::ValuePublisher;
+use crate::config::Durability;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::kernel_cache::Stale;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::rules;
+use crate::fuse::writes::state::{Event, InodeUse, Write};
+use crate::store::NodeId;
+
+impl ValuePublisher {
+    /// Whether every close and every change of a name syncs.
+    pub(crate) fn always_syncs(&self) -> bool {
+        self.store.settings().durability == Durability::Fsync
+    }
+
+    /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close is not `still_open`: it also ends the writing of a
+    /// value that is published already.
+    pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<Stale> {
+        if writing.state(Write::may_have_lost_pages) {
+            let e = Error::new(Kind::Locked, "the file was mapped while another process overwrote it too");
+            return Err(e).inspect_err(|e| self.fail(writing, e));
+        }
+        if writing.state(|write| write.is_synced && write.is_staged()) {
+            writing.await_write();
+            let written_out = writing.staged.lock().write_out();
+            written_out.inspect_err(|e| self.fail(writing, e))?;
+        }
+        let mut staged = self.writes.lock_to_publish(writing.node, &writing.staged);
+        writing.await_write();
+        if !still_open && staged.is_staged() && self.yields_to_key(writing)? {
+            staged.discard();
+        }
+        if !staged.is_staged() {
+            let ends = !still_open && staged.is_published();
+            return if ends { self.store.writer().end_writing(&staged).map(|()| None) } else { Ok(None) };
+        }
+        let is_created_by_path = writing.state(|write| write.inode == InodeUse::Created { by_key: false });
+        staged.is_late = is_created_by_path && (!still_open || writing.state(Write::is_deferred));
+        let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
+        let (at, published) = (writing.place(), self.store.writer().publish(&mut staged, still_open));
+        if published.is_ok() {
+            stall!("close.published");
+            writing.step(Event::Committed);
+        }
+        drop(staged);
+        let replaced = match published {
+            Ok(replaced) => replaced,
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::WouldWait) => return Err(e),
+            // Its key was unlinked and its directory removed while it was opened: as for any file without a name.
+            Err(e) if e.kind() == Kind::NotFound && !writing.is_created() => {
+                self.discard(writing);
+                return Ok(None);
+            }
+            Err(e) => return Err(e).inspect_err(|e| self.fail(writing, e)),
+        };
+        self.cache.listing_changed(at.dir);
+        if self.store.tree().has_expiry() && writing.state(|write| write.is_temporary) {
+            // The kernel has cached it without a time to live.
+            self.cache.forget_attributes(writing.node);
+        }
+        // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
+        let created_here = self.opens.node(writing.node).is_some() && is_created_by_path;
+        let stale = (replaced.is_some() || !created_here).then_some(at);
+        if writing.state(|write| write.is_synced)
+            && !self.always_syncs()
+            && let Err(e) = self.store.attributes().sync_value(writing.node, writing.file.awaited(), false)
+        {
+            self.cache.after_forgetting(stale, || ());
+            return Err(e);
+        }
+        Ok(stale)
+    }
+
+    /// Publishes a value outside any request of its writer, so an error is only logged.
+    pub(crate) fn publish_unasked(&self, writing: &PendingWrite) {
+        match self.publish(writing, true) {
+            Ok(stale) => self.cache.after_forgetting(stale, || ()),
+            Err(e) => log::info!("a value was not published: {e}"),
+        }
+    }
+
+    /// Whether a value is empty, and its key has got data since it was opened.
+    fn yields_to_key(&self, writing: &PendingWrite) -> Result<bool> {
+        let at = writing.place();
+        let yields =
+            |key: &NodeId| writing.state(|write| rules::empty_yields_to(write, *key)) && writing.is_empty();
+        match self.store.records().child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.store.tree().attr(key)) {
+            Err(e) if e.kind() == Kind::NotFound => Ok(false),
+            key => Ok(key?.is_some_and(|key| key.attr.size_bytes > 0)),
+        }
+    }
+
+    /// Discards a value that could not be published. Its later writes, syncs and closes get the same error.
+    pub(crate) fn fail(&self, writing: &PendingWrite, cause: &Error) {
+        writing.unless_published(|staged| staged.is_staged().then(|| staged.doom(cause)));
+        self.discard(writing);
+    }
+
+    /// Discards a value, unless it is published.
+    pub(crate) fn discard(&self, writing: &PendingWrite) {
+        let mut staged = writing.staged.lock();
+        self.store.counters.abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
+        staged.discard();
+        let is_cached = !staged.is_published() && writing.state(|w| w.is_temporary && w.is_staged());
+        writing.step(if staged.is_published() { Event::Committed } else { Event::Dropped });
+        drop(staged);
+        if is_cached {
+            let at = writing.place();
+            self.cache.forget_entry(at.dir, at.name, writing.node);
+        }
+    }
+}

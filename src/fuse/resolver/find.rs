@@ -1,0 +1,45 @@
+//! The ioctl on `by-key` that finds keys without counting hits or misses. A look-up cannot serve a client that only wants to touch
+//! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
+
+use super::NameResolver;
+use crate::control::find_ioctl::FindBatch;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::access::batch_caller::BatchCaller;
+use crate::fuse::access::permissions::require;
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::virtual_ino::VirtualIno;
+use crate::fuse::scheduler::schedule::repeat;
+use crate::os::access::READ;
+
+impl NameResolver {
+    /// `FENCEFS_IOC_FIND` on the directory `by_key`. Returns the argument with the results.
+    pub(crate) fn find_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
+        let batch = FindBatch::parse(argument)?;
+        let tenant = self.access.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        let caller = BatchCaller::new(who, tenant);
+        // ESTALE means that the key was deleted meanwhile.
+        let errno = |e: Error| if e.kind() == Kind::Stale { libc::ENOENT } else { e.errno() };
+        let find = |key: &[u8]| repeat(|| self.find_key(&caller, key, batch.is_use)).map_err(errno);
+        Ok(batch.answer(&batch.keys.iter().map(|key| find(key)).collect::<Vec<_>>()))
+    }
+
+    /// Returns whether the key's value has a time to live, and fails if there is no value. Needs the permissions of a stat, and for
+    /// a use those of an open for reading.
+    fn find_key(&self, caller: &BatchCaller, key: &[u8], is_use: bool) -> Result<bool> {
+        let who = caller.who;
+        let id = self.access.node_in_batch(caller, key)?;
+        if self.store.lifetimes().has_expired(id) {
+            return Err(Error::no_key());
+        }
+        if !self.store.lifetimes().is_known_reader(id, &caller.credentials) {
+            let attr = self.view.attr_of(id, who)?.attr;
+            if is_use {
+                require(&caller.credentials, READ, &attr, self.access.access_list(who, id)?)?;
+            }
+        }
+        if is_use {
+            self.store.hits().mark_used(id, self.opens.processes.opener(who));
+        }
+        self.store.attributes().has_ttl(id)
+    }
+}

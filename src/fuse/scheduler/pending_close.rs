@@ -1,0 +1,123 @@
+//! Waiting for a last close that may be on its way.
+//!
+//! The kernel sends the last RELEASE after close(2) has returned. A value that no FLUSH has published (one that is empty, or that a
+//! child of its opener wrote) is published then, and a request that names the key in between waits for that.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::FileHandle;
+
+use super::RequestScheduler;
+use super::schedule::Scheduled;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::store::NodeId;
+use crate::workers::pool::Work;
+use crate::workers::proc_task;
+
+/// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
+const CLOSE_WAIT: Duration = Duration::from_millis(1);
+/// How long a last close is waited for in all.
+const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
+
+impl RequestScheduler {
+    /// The writes for a node's key whose last close may be on its way, and the node's own if it is behind its answers.
+    pub(crate) fn closing_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        let own = self.opens.node(id).and_then(|open| open.writing.clone());
+        let mut closing = self.last_closes_of(id);
+        closing.extend(own.filter(|writing| writing.file.is_behind()));
+        closing
+    }
+
+    /// The writes for a node's key whose last close may be on its way.
+    pub(crate) fn last_closes_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        self.view.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
+    }
+
+    /// The writes under a name, or in all of `dir`, whose last close may be on its way.
+    pub(crate) fn closing_at(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<PendingWrite>> {
+        self.writes.at(dir, name).into_iter().filter(|writing| writing.may_be_closing()).collect()
+    }
+
+    /// The other writes of a staged value's key whose last close may be on its way. The last close wins, so theirs must end first.
+    pub(crate) fn closing_beside(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
+        let at = writing.is_staged().then(|| writing.place());
+        let closing = at.into_iter().flat_map(|at| self.closing_at(at.dir, Some(&at.name)));
+        closing.filter(|other| other.node != writing.node).collect()
+    }
+
+    /// Those under a name and, if that is a directory, in it: they would keep it from being removed or replaced.
+    pub(super) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
+        let below = self.writes.has_staged().then(|| self.store.records().child(dir, name)).flatten();
+        [self.closing_at(dir, Some(name)), below.map(|id| self.closing_at(id, None)).unwrap_or_default()]
+            .concat()
+    }
+
+    /// Runs `then` at once, or when the last closes that may be on their way have ended.
+    pub(crate) fn once_closed<Room: Scheduled>(
+        &self,
+        room: &Arc<Room>,
+        mut closing: Vec<Arc<PendingWrite>>,
+        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+    ) {
+        if closing.is_empty() {
+            return then(room);
+        }
+        let room = Arc::clone(room);
+        self.workers.run_waiting(move || {
+            for writing in &closing {
+                writing.await_write();
+            }
+            closing.retain(|writing| writing.may_be_closing() || !writing.is_staged());
+            let scheduler = room.scheduler();
+            scheduler.wait_for_close(&closing);
+            let room = Arc::clone(&room);
+            scheduler.workers.run_as(Work::Lookup, move || then(&room));
+        });
+    }
+
+    /// If the caller has seen close(2) return, the kernel has sent the RELEASE before this request, and an event loop has read it. So
+    /// none is on its way once every loop has been seen idle.
+    fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
+        self.publisher.publish_deferred(closing);
+        closing
+            .iter()
+            .filter(|writing| writing.is_journal_of_exiting_openers())
+            .for_each(|w| self.publisher.publish_unasked(w));
+        let (nodes, flushes): (Vec<_>, Vec<_>) =
+            closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
+        let (deadline, mut busy, mut wait) = (Instant::now() + CLOSE_WAIT_MOST, None, CLOSE_WAIT);
+        while !self.writes.wait_for(&nodes, wait) && Instant::now() < deadline {
+            wait *= 2;
+            let busy = busy.get_or_insert_with(proc_task::event_loops);
+            busy.retain(|event_loop| {
+                !self.workers.standby().has(event_loop) && event_loop.may_have_request()
+            });
+            if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
+                return closing.iter().zip(flushes).for_each(|(writing, seen)| writing.note_still_open(seen));
+            }
+        }
+    }
+
+    /// The value of a handle, if it has a write that is answered and not ended.
+    pub(crate) fn written_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
+        self.opens.handle(fh.0)?.write().filter(|writing| writing.file.is_behind()).cloned()
+    }
+
+    /// Runs a request about a handle once its answered writes have ended. The event loop does not wait for that.
+    pub(crate) fn once_written<Room: Send + Sync + 'static>(
+        &self,
+        room: &Arc<Room>,
+        fh: FileHandle,
+        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+    ) {
+        let Some(writing) = self.written_behind(fh) else { return then(room) };
+        let room = Arc::clone(room);
+        // The request may be a RELEASE. The write that it waits for has its room already.
+        self.workers.run_as(Work::Free, move || {
+            writing.await_write();
+            drop(writing);
+            then(&room);
+        });
+    }
+}
