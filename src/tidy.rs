@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-mod calls;
 mod circles;
-mod owners;
 mod tables;
 
 /// Files that may hold the keyword, relative to src/.
@@ -169,6 +167,17 @@ fn names_say_something() {
     for (path, _) in sources("src") {
         let empty = path.split('/').any(|part| EMPTY_NAMES.contains(&part.trim_end_matches(".rs")));
         assert!(!empty, "src/{path}: name it after what is done there");
+    }
+}
+
+/// Clippy refuses the name `Store` in the rooms, but the layers above them need it.
+#[test]
+fn the_store_has_its_methods_in_one_file() {
+    for (path, text) in sources("src").iter().filter(|(path, _)| path != "store/api.rs") {
+        let extends_store = |line: &str| line.trim_start().starts_with("impl") && line.ends_with("Store {");
+        let is_inherent = |line: &str| has_word(line, "Store") && !line.contains(" for ");
+        let found = code(text).find(|(_, line)| extends_store(line) && is_inherent(line)).map(|(n, _)| n);
+        assert_eq!(found, None, "src/{path}: give these methods to the room that has their state");
     }
 }
 

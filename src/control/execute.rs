@@ -131,7 +131,7 @@ pub(crate) fn execute_line(
 pub(super) fn screen(store: &Store, asker: &Requester, line: &Line) -> Result<Treatment> {
     let names_tenant = matches!(line, Line::Command(Command::Quota { tenant: Some(_), .. }));
     let subject = if names_tenant || asker.tenant.is_some() { Subject::Directory } else { Subject::Other };
-    match stand_in::treatment(store, Asked::Control(line), subject) {
+    match stand_in::treatment(store.disk(), Asked::Control(line), subject) {
         served @ (Treatment::Serve | Treatment::Warn) => Ok(served),
         Treatment::Wait | Treatment::Refuse | Treatment::Fail => Err(stand_in::needs_store(store)),
     }

@@ -35,8 +35,9 @@
 //! - A program that keeps its whole cache in [one large file](../clients.md#a-tier-that-is-one-large-file) must be restarted.
 //! - On a smaller drive, a tenant whose reserve no longer fits gets none, and can be evicted.
 
-use super::command::{Command, Line};
+use crate::control::command::{Command, Line};
 use crate::error::{Error, Kind};
+use crate::store::disk::Disk;
 use crate::store::{StandInCause, Store};
 
 /// A FUSE request or a control command.
@@ -126,12 +127,12 @@ pub(crate) enum Treatment {
 }
 
 /// Looks a request up in the table. A real store serves everything.
-pub(crate) fn treatment(store: &Store, asked: Asked<'_>, subject: Subject) -> Treatment {
-    let drive = store.disk().missing_drive();
+pub(crate) fn treatment(disk: &Disk, asked: Asked<'_>, subject: Subject) -> Treatment {
+    let drive = disk.missing_drive();
     let (in_scan, without_drive) = row(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
     match drive {
         Some(_) => without_drive,
-        None if store.disk().is_stand_in() => in_scan,
+        None if disk.is_stand_in() => in_scan,
         None => Treatment::Serve,
     }
 }

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use fuser::ReplyXattr;
 
-use super::publisher::ValuePublisher;
-use crate::store::Store;
+use crate::fuse::publisher::ValuePublisher;
+use crate::store::keeper::Keeper;
+use crate::store::write_watch::WriteWatch;
 use crate::tables::census::{Census, Sizes};
 use crate::workers::Workers;
 
@@ -48,21 +49,24 @@ const TEMPORARY: [&str; 5] =
 
 /// Answers once the mount is at rest, or with ETIMEDOUT.
 pub(super) fn answer(
-    store: &Arc<Store>,
+    watch: &Arc<WriteWatch>,
+    keeper: &Arc<Keeper>,
     workers: &Arc<Workers>,
     publisher: &Arc<ValuePublisher>,
     size: u32,
     reply: ReplyXattr,
 ) {
-    let store = Arc::clone(store);
+    let watch = Arc::clone(watch);
+    let keeper = Arc::clone(keeper);
     let workers = Arc::clone(workers);
     let publisher = Arc::clone(publisher);
-    let started =
-        crate::sync::spawn(OWN_THREAD, move || match (comes_to_rest(&store, &workers, &publisher), size) {
+    let started = crate::sync::spawn(OWN_THREAD, move || {
+        match (comes_to_rest(&watch, &keeper, &workers, &publisher), size) {
             (false, _) => reply.error(fuser::Errno::ETIMEDOUT),
             (true, 0) => reply.size(0),
             (true, _) => reply.data(&[]),
-        });
+        }
+    });
     if let Err(e) = started {
         log::warn!("cannot wait until the mount is at rest: {e}");
     }
@@ -80,7 +84,12 @@ pub(super) fn answer_with_tables(root: &impl Census, size: u32, reply: ReplyXatt
     }
 }
 
-fn comes_to_rest(store: &Arc<Store>, workers: &Workers, publisher: &Arc<ValuePublisher>) -> bool {
+fn comes_to_rest(
+    watch: &Arc<WriteWatch>,
+    keeper: &Keeper,
+    workers: &Workers,
+    publisher: &Arc<ValuePublisher>,
+) -> bool {
     let deadline = Instant::now() + PATIENCE;
     if !all_threads_sleep_by(deadline) {
         return false;
@@ -88,12 +97,12 @@ fn comes_to_rest(store: &Arc<Store>, workers: &Workers, publisher: &Arc<ValuePub
     publisher.publish_all_deferred();
     workers.settle(PATIENCE);
     for _ in 0..WATCH_ROUNDS {
-        store.watch().sample_writes();
+        watch.sample_writes();
         if !all_threads_sleep_by(deadline) {
             return false;
         }
     }
-    store.keeper().hasten_keeper();
+    keeper.hasten_keeper();
     all_threads_sleep_by(deadline)
 }
 

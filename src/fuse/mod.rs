@@ -3,6 +3,8 @@
 //! `mount/dispatch.rs` hands each request to a *room*: a folder with one type, whose fields list all that it can reach.
 //! A room calls only the shared tables and lower rooms. `mount/fs.rs` builds them in that order.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_types))]
+
 mod access;
 #[cfg(feature = "failpoints")]
 mod at_rest;
@@ -21,6 +23,7 @@ mod kernel_cache;
 mod loads;
 mod locked_dirs;
 mod lookup_counts;
+#[allow(clippy::disallowed_types, reason = "the mount hands the store's parts to the rooms")]
 mod mount;
 mod namespace;
 mod node_view;

@@ -27,13 +27,15 @@
 
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::path::Path;
 
 use fuser::{BackingId, Config, Filesystem, InitFlags, KernelConfig, Request, Session, SessionACL};
 
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::os::{device, mounts};
-use crate::store::Store;
+use crate::store::disk::Disk;
+use crate::store::writing::ValueWriter;
 
 /// Whether the kernel offers passthrough in its INIT.
 pub(super) fn is_offered(config: &KernelConfig) -> bool {
@@ -66,14 +68,14 @@ pub(super) fn try_file(connection: impl AsFd, file: &File) -> Result<u32> {
 
 /// Tries passthrough on a connection that nobody sees. The number of event loops depends on it, and is fixed before the real
 /// connection can be asked.
-pub(super) fn will_work(store: &Store) -> bool {
+pub(super) fn will_work(store: &Path, disk: &Disk, writer: &ValueWriter) -> bool {
     let tried = || {
         let device = device::open_device()?;
-        let _mount = mounts::detached(&device, store.path(), &MountSettings::default())
+        let _mount = mounts::detached(&device, store, &MountSettings::default())
             .map_err(|e| Error::os("cannot mount", e))?;
-        let trial = Trial { is_store_stacked: store.disk().is_stacked() };
+        let trial = Trial { is_store_stacked: disk.is_stacked() };
         let session = Session::from_fd(trial, device, SessionACL::Owner, Config::default());
-        try_file(session.map_err(|e| Error::os("cannot answer the kernel", e))?, &store.writer().probe_file()?)
+        try_file(session.map_err(|e| Error::os("cannot answer the kernel", e))?, &writer.probe_file()?)
     };
     tried().inspect_err(|e| log::debug!("a trial of passthrough failed: {e}")).is_ok()
 }

@@ -11,20 +11,20 @@ use crate::error::{Error, Result};
 use crate::key::RecordKind;
 use crate::os::direct::AlignedBuffer;
 use crate::os::{Attr, Timespec};
-use crate::store::Store;
+use crate::store::disk_check::DiskCheck;
 
-/// The store that is told of the disk's errors. One process serves one store.
-static STORE: Mutex<Weak<Store>> = Mutex::new(Weak::new());
+/// The part of the store that is told of the disk's errors. One process serves one store.
+static DISK_CHECK: Mutex<Weak<DiskCheck>> = Mutex::new(Weak::new());
 
-/// Makes [`errno`] report the disk's errors to this store.
-pub(in crate::fuse) fn report_errors_to(store: &Arc<Store>) {
-    *STORE.lock() = Arc::downgrade(store);
+/// Makes [`errno`] report the disk's errors to this part of a store.
+pub(in crate::fuse) fn report_errors_to(disk_check: &Arc<DiskCheck>) {
+    *DISK_CHECK.lock() = Arc::downgrade(disk_check);
 }
 
 /// The errno of an error. An error of the disk is also reported to the store.
 pub(in crate::fuse) fn errno(e: &Error) -> Errno {
-    if let Some(store) = e.is_of_disk().then(|| STORE.lock().upgrade()).flatten() {
-        store.disk_check().note_disk_error(e);
+    if let Some(disk_check) = e.is_of_disk().then(|| DISK_CHECK.lock().upgrade()).flatten() {
+        disk_check.note_disk_error(e);
     }
     Errno::from_i32(e.errno())
 }

@@ -14,7 +14,7 @@ use crate::scope::{Generation, Scope};
 use crate::store::attributes::AttributeWriter;
 use crate::store::attributes::change::SetAttr;
 use crate::store::counters::Counters;
-use crate::store::counting::shared::HasCounters;
+use crate::store::counting::shared::{HasCounters, SharedCounters};
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
 use crate::store::disk::owner::Owner;
@@ -100,6 +100,7 @@ pub struct Store {
     sizing: Arc<Sizing>,
     run_state: Arc<RunState>,
     settings: Arc<StoreSettings>,
+    shared_counters: Arc<SharedCounters>,
     /// Counters since the store was opened.
     pub counters: Counters,
     /// The store's directory and its lock. Fields are dropped in order, so this one is last, to release the lock last.
@@ -281,10 +282,11 @@ impl Store {
             sizing: base.sizing,
             run_state: base.run_state,
             settings: base.settings,
+            shared_counters: base.counters,
             counters: Counters::default(),
             root: base.root,
         });
-        base.counters.bind(&store);
+        store.shared_counters.bind(&store);
         store.lifecycle.start(opening.stop, opening.has_room, progress)?;
         Ok(store)
     }
@@ -418,6 +420,14 @@ impl Store {
 
     pub(crate) fn run_state(&self) -> &Arc<RunState> {
         &self.run_state
+    }
+
+    pub(crate) fn shared_counters(&self) -> &Arc<SharedCounters> {
+        &self.shared_counters
+    }
+
+    pub(crate) fn shared_settings(&self) -> &Arc<StoreSettings> {
+        &self.settings
     }
 
     pub(crate) fn root(&self) -> &Arc<StoreRoot> {

@@ -164,8 +164,27 @@ impl Crate {
 
 /// Files that import each other, each the next and the last the first; empty if there are none.
 fn circle(sources: &[(String, String)]) -> Vec<String> {
+    circle_in(Crate::read(sources).imports())
+}
+
+/// Like [`circle`], for the folders directly in the module `top`.
+fn circle_of_folders(sources: &[(String, String)], top: &str) -> Vec<String> {
     let files = Crate::read(sources);
-    let mut imports = files.imports();
+    let mut imports = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for (file, imported) in files.imports() {
+        let Some(folder) = folder_in(top, file) else { continue };
+        let others = imported.into_iter().filter_map(|file| folder_in(top, file));
+        imports.entry(folder).or_default().extend(others.filter(|other| *other != folder));
+    }
+    circle_in(imports)
+}
+
+/// The folder directly in the module `top` that has a file.
+fn folder_in<'a>(top: &str, file: &'a str) -> Option<&'a str> {
+    Some(file.strip_prefix(top)?.strip_prefix('/')?.split_once('/')?.0)
+}
+
+fn circle_in(mut imports: BTreeMap<&str, BTreeSet<&str>>) -> Vec<String> {
     // What imports nothing that is left stands in no circle.
     while let Some(file) = imports.iter().find(|(_, below)| below.is_empty()).map(|(file, _)| *file) {
         imports.remove(file);
@@ -187,6 +206,30 @@ fn no_two_files_import_each_other() {
         let found = circle(&super::sources(root)).join(" > ");
         assert_eq!(found, "", "{root}/: move what they share to a file that imports none of them");
     }
+}
+
+#[test]
+fn the_folders_of_the_store_and_the_mount_import_downwards() {
+    let sources = super::sources("src");
+    for top in ["store", "fuse"] {
+        let found = circle_of_folders(&sources, top).join(" > ");
+        assert_eq!(found, "", "src/{top}/: move what these folders share to a lower one");
+    }
+}
+
+#[test]
+fn a_circle_of_folders_needs_no_circle_of_files() {
+    let files = [
+        ("lib.rs", "mod top;"),
+        ("top/mod.rs", "mod a; mod b;"),
+        ("top/a/mod.rs", "mod high; mod low;"),
+        ("top/a/high.rs", "use crate::top::b::Middle;"),
+        ("top/a/low.rs", "pub struct Low;"),
+        ("top/b/mod.rs", "use crate::top::a::low::Low; pub struct Middle;"),
+    ]
+    .map(|(file, text)| (file.to_owned(), text.to_owned()));
+    assert_eq!(circle(&files), [""; 0]);
+    assert_eq!(circle_of_folders(&files, "top"), ["a", "b"]);
 }
 
 #[test]

@@ -3,21 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::args::MountArgs;
-use super::drive_check::Drive;
-use super::drive_watch::{self, WatchedStore};
-use super::outline_file::OutlineFile;
-use super::reporter::Reporter;
-use super::second_mount;
-use super::stand_in::{self, StandIn};
 use crate::channels::launch::{self, Outage};
 use crate::channels::lock_file::ProgressNote;
+use crate::cli::mount::args::MountArgs;
+use crate::cli::mount::drive_check::Drive;
+use crate::cli::mount::drive_watch::{self, WatchedStore};
+use crate::cli::mount::outline_file::OutlineFile;
+use crate::cli::mount::reporter::Reporter;
+use crate::cli::mount::second_mount;
+use crate::cli::mount::stand_in::{self, StandIn};
 use crate::cli::shared::{closing, mountpoint};
 use crate::config::{Coordinator, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{MakeDirectory, Takeover};
 use crate::os::mountinfo::MountEntry;
+use crate::store::stand_in::StandInState;
 use crate::store::{NodeId, Outline, ROOT, StandInCause, Store, StoreRoot};
 use crate::supervision::place::MountPaths;
 use crate::supervision::serving::{Obstacle, Occasion, RETRY_PAUSE, Server, Situation, choose};
@@ -246,9 +247,9 @@ impl<'a> Start<'a> {
 
     /// Has the mount make a directory that the outline lacks, when a program uses its inode from an earlier daemon.
     fn make_directories_on_use(&mut self) {
-        let make = |store: &Arc<Store>, parent: NodeId, name: &[u8]| {
+        let make = |stand_in: &StandInState, parent: NodeId, name: &[u8]| {
             if parent != ROOT
-                && let Err(e) = store.stand_in_state().recall_directory(parent, name)
+                && let Err(e) = stand_in.recall_directory(parent, name)
             {
                 log::debug!("cannot make a directory that a program is using: {e}");
             }

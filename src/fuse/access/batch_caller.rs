@@ -29,11 +29,11 @@ impl BatchCaller {
 impl AccessControl {
     /// The node of a key, if the caller may search the directories above it.
     pub(crate) fn node_in_batch(&self, caller: &BatchCaller, key: &[u8]) -> Result<NodeId> {
-        let (dir, name) = self.store.tree().place_of_key(&caller.tenant, &Key::new(key)?)?;
+        let (dir, name) = self.tree.place_of_key(&caller.tenant, &Key::new(key)?)?;
         if caller.entered.get() != Some(dir) {
             self.may_enter(caller.who, dir, SEARCH)?;
             caller.entered.set(Some(dir));
         }
-        self.store.records().child(dir, &name).ok_or_else(Error::no_key)
+        self.records.child(dir, &name).ok_or_else(Error::no_key)
     }
 }

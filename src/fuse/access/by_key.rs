@@ -107,8 +107,8 @@ impl AccessControl {
     ) -> Result<EntryName> {
         let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
         let key = Key::new(percent::decode_entry(name).ok_or_else(no_name)?)?;
-        let (dir, name) = self.store.tree().place_of_key(&tenant, &key)?;
-        if key.as_bytes().is_empty() && self.store.records().child(dir, &name).is_none() {
+        let (dir, name) = self.tree.place_of_key(&tenant, &key)?;
+        if key.as_bytes().is_empty() && self.records.child(dir, &name).is_none() {
             // Nobody makes that one: a name that is no encoding is a mistake, unless an import brought the empty key.
             return Err(no_name());
         }
@@ -118,23 +118,23 @@ impl AccessControl {
     /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
     /// judged by `by-key`'s mode.
     pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
-        let (mut at, mut wants) = (self.store.tree().governing(dir), wants);
-        if self.store.records().is_tenant_dir(at) {
+        let (mut at, mut wants) = (self.tree.governing(dir), wants);
+        if self.records.is_tenant_dir(at) {
             return Ok(());
         }
         let credentials = who.credentials();
-        while !self.store.records().is_tenant_dir(at) {
+        while !self.records.is_tenant_dir(at) {
             require(&credentials, wants, &self.view.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
-            (at, wants) = (self.store.tree().parent(at)?, SEARCH);
+            (at, wants) = (self.tree.parent(at)?, SEARCH);
         }
         Ok(())
     }
 
     /// Refuses to move a key that has a path by its `by-key` name: the kernel would take the entry at the path for what it was.
     pub(crate) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
-        let has_path = |it: &NamedEntry| it.by_key && self.store.tree().governing(it.at.dir) == it.at.dir;
+        let has_path = |it: &NamedEntry| it.by_key && self.tree.governing(it.at.dir) == it.at.dir;
         let is_dir = |it: &NamedEntry| {
-            self.store.records().child(it.at.dir, &it.at.name).is_some_and(|id| self.store.records().is_directory(id))
+            self.records.child(it.at.dir, &it.at.name).is_some_and(|id| self.records.is_directory(id))
         };
         if has_path(from) || has_path(to) {
             return Err(Error::new(
@@ -152,7 +152,7 @@ impl AccessControl {
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_name)?;
-            self.view.attr_of(self.store.tree().tenant_node(&tenant)?, Caller::new(0, 0, 0))
+            self.view.attr_of(self.tree.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
@@ -162,6 +162,6 @@ impl AccessControl {
 
     /// The directory of the tenant's pathless keys.
     pub(crate) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
-        self.store.tree().unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
+        self.tree.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
     }
 }

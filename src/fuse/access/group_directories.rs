@@ -30,7 +30,7 @@ const OPEN: u32 = libc::S_ISGID | libc::S_IRWXG;
 impl AccessControl {
     /// The attribute's value in the tenant of a node.
     pub(crate) fn group_directories(&self, id: NodeId) -> Result<Vec<u8>> {
-        Ok(self.store.attributes().tenant_attribute(id, GROUP_DIRECTORIES)?.unwrap_or_else(|| OFF.into()))
+        Ok(self.attributes.tenant_attribute(id, GROUP_DIRECTORIES)?.unwrap_or_else(|| OFF.into()))
     }
 
     pub(crate) fn set_group_directories(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
@@ -38,7 +38,7 @@ impl AccessControl {
             return Err(Error::new(Kind::Invalid, format!("{GROUP_DIRECTORIES} must be off, new or all")));
         }
         let kept = Some(value).filter(|value| *value != OFF);
-        self.store.attributes().set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES, kept)
+        self.attributes.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES, kept)
     }
 
     /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.
@@ -50,10 +50,10 @@ impl AccessControl {
     /// Withdraws [`ALL`] before a change that takes a directory from its group.
     pub(crate) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & OPEN != OPEN);
-        if (!closes && set.gid.is_none()) || id == ROOT || !self.store.records().is_directory(id) {
+        if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {
             return Ok(());
         }
-        let Some(dir) = self.store.tree().attr(id)? else { return Ok(()) };
+        let Some(dir) = self.tree.attr(id)? else { return Ok(()) };
         if (closes || set.gid != Some(dir.attr.gid)) && self.group_directories(id)? == ALL {
             self.set_group_directories(id, NEW)?;
         }

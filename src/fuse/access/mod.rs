@@ -23,19 +23,30 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::node_view::NodeView;
 use crate::key::Tenant;
 use crate::os::mountinfo;
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::disk::Disk;
+use crate::store::namespace::Namespace;
+use crate::store::records::Records;
+use crate::store::root::store_root::StoreRoot;
+use crate::store::tree::KeyTree;
 
 /// Decides what a caller names, and whether the caller may use it.
 pub(super) struct AccessControl {
     view: Arc<NodeView>,
     inodes: Arc<Inodes>,
     settings: Arc<MountSettings>,
-    store: Arc<Store>,
+    namespace: Arc<Namespace>,
+    attributes: Arc<AttributeWriter>,
+    tree: Arc<KeyTree>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    root: Arc<StoreRoot>,
 }
 
 impl AccessControl {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         settings: &Arc<MountSettings>,
         inodes: &Arc<Inodes>,
         view: &Arc<NodeView>,
@@ -44,7 +55,12 @@ impl AccessControl {
             view: Arc::clone(view),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            store: Arc::clone(store),
+            namespace: Arc::clone(store.namespace()),
+            attributes: Arc::clone(store.attributes()),
+            tree: Arc::clone(store.tree()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
+            root: Arc::clone(store.root()),
         })
     }
 
@@ -52,7 +68,7 @@ impl AccessControl {
         if v.scope == 0 {
             Ok(self.settings.tenant.clone())
         } else {
-            self.store.tree().tenant_in_slot(v.scope).map(Some)
+            self.tree.tenant_in_slot(v.scope).map(Some)
         }
     }
 
@@ -62,13 +78,13 @@ impl AccessControl {
             Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
             _ => self.inodes.node(ino).ok()?,
         };
-        self.store.records().tenant_epoch_of(node).ok().map(|home| home.number)
+        self.records.tenant_epoch_of(node).ok().map(|home| home.number)
     }
 
     /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
     pub(super) fn is_read_only(&self) -> bool {
         let mut mounts = mountinfo::read().unwrap_or_default();
-        mounts.retain(|mount| mount.is_of(self.store.path()));
+        mounts.retain(|mount| mount.is_of(self.root.path.as_path()));
         if mounts.is_empty() { self.began_read_only() } else { mounts.iter().all(|mount| mount.is_read_only) }
     }
 

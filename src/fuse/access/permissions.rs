@@ -75,9 +75,9 @@ impl AccessControl {
         dir: NodeId,
         NewMode { mode, umask }: NewMode,
     ) -> Result<NewOwner> {
-        let dir = self.store.tree().governing(dir);
+        let dir = self.tree.governing(dir);
         let gone = || Error::new(Kind::NotFound, "no such directory any more");
-        let above = self.store.tree().attr(dir)?.ok_or_else(gone)?.attr;
+        let above = self.tree.attr(dir)?.ok_or_else(gone)?.attr;
         let (inherited_bits, default) = (above.mode & libc::S_ISGID, self.kept_acl(who, dir, KEPT_DEFAULT)?);
         let (access, mode) =
             default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
@@ -87,7 +87,7 @@ impl AccessControl {
     }
 
     fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
-        let file = if self.store.disk().has_acls() { self.view.attributes(who, id)? } else { None };
+        let file = if self.disk.has_acls() { self.view.attributes(who, id)? } else { None };
         file.map_or(Ok(None), |file| read_acl(&file, name))
     }
 
@@ -130,7 +130,7 @@ impl AccessControl {
         wants: u32,
     ) -> Result<()> {
         let attr = self.view.value_attr(id, attr, true);
-        let acl = if self.store.disk().has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
+        let acl = if self.disk.has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
         require(who, wants, &attr, acl)
     }
 
@@ -138,11 +138,11 @@ impl AccessControl {
     pub(crate) fn make_dir(&self, new: &NewOwner, tid: u32, at: &EntryName) -> Result<NodeId> {
         let mode = new.owner.mode | new.inherited_bits;
         let owner = Owner { mode: mode | self.group_bits(at.dir, mode)?, ..new.owner };
-        let id = self.store.namespace().make_dir_for(tid, at.dir, &at.name, owner)?;
+        let id = self.namespace.make_dir_for(tid, at.dir, &at.name, owner)?;
         step!("mkdir.unnoted");
         if new.default.is_some() {
             let access = new.access.clone().map(|acl| acl.with_mode(owner.mode));
-            self.store.attributes().change_attributes(id, |file| {
+            self.attributes.change_attributes(id, |file| {
                 write_acl(file, KEPT_ACCESS, access.as_ref())?;
                 write_acl(file, KEPT_DEFAULT, new.default.as_ref())
             })?;

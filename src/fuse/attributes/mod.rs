@@ -18,7 +18,18 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::tickets::RetryTickets;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::Store;
+use crate::store::StoreRoot;
+use crate::store::attributes::AttributeWriter;
+use crate::store::disk::Disk;
+use crate::store::editing::ValueEditor;
+use crate::store::hits::HitCounter;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::moving::RecordMover;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::space::Capacity;
+use crate::store::tree::KeyTree;
+use crate::store::writing::ValueWriter;
 
 /// Serves SETATTR, the extended attributes and retentions.
 pub(super) struct AttributeEditor {
@@ -30,7 +41,18 @@ pub(super) struct AttributeEditor {
     opens: Arc<OpenFileTable>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    writer: Arc<ValueWriter>,
+    editor: Arc<ValueEditor>,
+    attributes: Arc<AttributeWriter>,
+    mover: Arc<RecordMover>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    tree: Arc<KeyTree>,
+    capacity: Arc<Capacity>,
+    lifetimes: Arc<Lifetimes>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    root: Arc<StoreRoot>,
 }
 
 impl Scheduled for AttributeEditor {
@@ -41,8 +63,9 @@ impl Scheduled for AttributeEditor {
 
 impl AttributeEditor {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         opens: &Arc<OpenFileTable>,
@@ -61,7 +84,18 @@ impl AttributeEditor {
             opens: Arc::clone(opens),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            writer: Arc::clone(store.writer()),
+            editor: Arc::clone(store.editor()),
+            attributes: Arc::clone(store.attributes()),
+            mover: Arc::clone(store.mover()),
+            reader: Arc::clone(store.reader()),
+            hits: Arc::clone(store.hits()),
+            tree: Arc::clone(store.tree()),
+            capacity: Arc::clone(store.capacity()),
+            lifetimes: Arc::clone(store.lifetimes()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
+            root: Arc::clone(store.root()),
         })
     }
 }

@@ -19,18 +19,15 @@ impl AttributeEditor {
     pub(super) fn retention(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
         let key = self.view.key_of(who, id);
         let file = self.view.subject(who, key).file();
-        file.map_or_else(
-            || Ok(self.store.lifetimes().retention(key)),
-            |file| self.store.lifetimes().retention_of(&file),
-        )
+        file.map_or_else(|| Ok(self.lifetimes.retention(key)), |file| self.lifetimes.retention_of(&file))
     }
 
     /// Retains a file for `seconds`. 0 ends its retention.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
         self.view
             .subject_to_change(who, id)?
-            .change_attribute(UNTIL_XATTR, |file| self.store.lifetimes().set_retention_of(file, seconds))
-            .unwrap_or_else(|| self.store.attributes().set_retention(id, seconds))?;
+            .change_attribute(UNTIL_XATTR, |file| self.lifetimes.set_retention_of(file, seconds))
+            .unwrap_or_else(|| self.attributes.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
         let file = if self.view.written_for(id).is_empty() { None } else { self.view.attributes(who, id)? };
         let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();
@@ -92,9 +89,9 @@ impl AttributeEditor {
                 return self.access.may_access(&caller.credentials, id, file, attr, WRITE);
             }
             // A chat's turn also touches its keys, which then needs no second look at their records.
-            self.store.lifetimes().set_known_reader(id, Some(&caller.credentials));
+            self.lifetimes.set_known_reader(id, Some(&caller.credentials));
             Ok(())
         };
-        Ok(is_plain() && self.store.attributes().prolong_retention(id, seconds.into(), may_write)? && is_plain())
+        Ok(is_plain() && self.attributes.prolong_retention(id, seconds.into(), may_write)? && is_plain())
     }
 }

@@ -99,13 +99,13 @@ impl AttributeEditor {
         // A value that is cut may have to be read: all of it before, or what is left for its checksum. One that is being written
         // may be on its way into place.
         let reads = || {
-            self.store.reader().keeps_checksums()
-                || self.store.reader().verifies_first(id)
-                || self.store.capacity().needs_grant(id)
-                || self.store.reader().is_large(id)
+            self.reader.keeps_checksums()
+                || self.reader.verifies_first(id)
+                || self.capacity.needs_grant(id)
+                || self.reader.is_large(id)
         };
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.view.unpublished(who, id).is_some()));
-        let is_slow = cuts || self.store.records().is_attached(id) || self.store.reader().is_cold(id);
+        let is_slow = cuts || self.records.is_attached(id) || self.reader.is_cold(id);
         // The last close of an overwrite changes its directory's times.
         let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.scheduler.closing_at(id, None) };
         self.scheduler.schedule_on_node(
@@ -122,11 +122,11 @@ impl AttributeEditor {
     /// The key of a changed inode, if the kernel's entry for it may lead to another inode that lacks the change. That is so if the inode
     /// was overwritten. It is also so for the permissions of a new value, until its close has invalidated the old value's entry.
     fn key_with_outdated_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
-        self.store.tree().overwritten_by(id).or_else(|| {
+        self.tree.overwritten_by(id).or_else(|| {
             let writing = self.opens.node(id)?.writing.clone()?;
             let has_replaced = writing.integrity.is_published() && !writing.is_created();
             let sets_permissions = set.mode.or(set.uid).or(set.gid).is_some();
-            (sets_permissions && has_replaced && self.store.tree().is_named(id)).then_some(id)
+            (sets_permissions && has_replaced && self.tree.is_named(id)).then_some(id)
         })
     }
 
@@ -145,13 +145,13 @@ impl AttributeEditor {
     fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         let resize = |writing: &PendingWrite| {
             let resized =
-                self.store.capacity().resize(writing.node, writing.file.awaited(), size, || writing.truncate(size));
+                self.capacity.resize(writing.node, writing.file.awaited(), size, || writing.truncate(size));
             resized.inspect_err(|e| writing.integrity.note_refusal(e))
         };
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.admitted()?;
             let file = handle.file_to_change()?;
-            let in_place = || self.store.capacity().resize(id, file, size, || os::truncate(&**file, size));
+            let in_place = || self.capacity.resize(id, file, size, || os::truncate(&**file, size));
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
         self.opens.node(id).inspect(|open| open.note_edit());
@@ -159,18 +159,18 @@ impl AttributeEditor {
             // A publication notes the length, and a caller by path has nothing open that would settle it later.
             Subject::Staged(writing) => writing
                 .unless_published(|_| resize(&writing))
-                .unwrap_or_else(|| self.store.editor().truncate(writing.node, size)),
+                .unwrap_or_else(|| self.editor.truncate(writing.node, size)),
             Subject::Unlinked(file) => {
-                self.store.editor().flag_nameless(&file)?;
+                self.editor.flag_nameless(&file)?;
                 os::truncate(&os::reopen_to_write(&file)?, size)
             }
             Subject::Key => {
                 if let Some(open) = self.opens.node(id).filter(|open| open.span.is_none())
-                    && let Some(record) = self.store.attributes().attribute_file(id)?
+                    && let Some(record) = self.attributes.attribute_file(id)?
                 {
                     open.check_record(&record)?;
                 }
-                self.store.editor().truncate(id, size)
+                self.editor.truncate(id, size)
             }
         }
     }
@@ -198,12 +198,12 @@ impl AttributeEditor {
         }
         subject
             .file()
-            .map_or_else(|| self.store.attributes().set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
+            .map_or_else(|| self.attributes.set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
         if only_times && set.atime != SetTime::Keep {
             // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
-            self.store.hits().mark_used(id, self.opens.processes.opener(who));
+            self.hits.mark_used(id, self.opens.processes.opener(who));
         }
-        if let Some(mode) = set.mode.filter(|_| self.store.disk().has_acls()) {
+        if let Some(mode) = set.mode.filter(|_| self.disk.has_acls()) {
             self.set_mode_of_acl(who, id, mode)?;
         }
         if only_times {
@@ -227,8 +227,8 @@ impl AttributeEditor {
         let key = self.view.key_of(who, id);
         match self.view.subject(who, key).file() {
             Some(file) => change(&file),
-            None if self.is_top(key) || self.store.records().is_implied(key) => Ok(()),
-            None => match self.store.attributes().change_attributes(key, change) {
+            None if self.is_top(key) || self.records.is_implied(key) => Ok(()),
+            None => match self.attributes.change_attributes(key, change) {
                 Err(_) if self.view.key_of(who, id) != key => Err(Error::raced()),
                 changed => changed,
             },

@@ -22,7 +22,7 @@ impl AttributeEditor {
         let at = self.view.key_of(who, id);
         let done = change(at);
         // An overwrite that has read the attributes before this change is linked by the time this returns.
-        self.store.attributes().wait_for_publication(at);
+        self.attributes.wait_for_publication(at);
         // What was changed may be the old value alone.
         if self.view.key_of(who, id) != at
             && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
@@ -42,7 +42,7 @@ impl AttributeEditor {
     /// Sets or removes an attribute of a file that is no record.
     fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {
-            Some(value) => self.store.attributes().write_attribute(to, (name, value), XattrMode::Set),
+            Some(value) => self.attributes.write_attribute(to, (name, value), XattrMode::Set),
             None => os::xattr_remove(to, name).map(drop),
         }
     }
@@ -68,7 +68,7 @@ impl AttributeEditor {
     /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
     pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not learn of a change of the ACL.
-        self.store.lifetimes().set_known_reader(id, None);
+        self.lifetimes.set_known_reader(id, None);
         let own = self.view.unpublished(who, id);
         let written = self.view.written_for(own.as_ref().map_or(id, |own| own.node));
         let Some(from) = (own.is_some() || !written.is_empty())
@@ -78,7 +78,7 @@ impl AttributeEditor {
         else {
             return Ok(());
         };
-        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.store.disk().has_acls());
+        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.disk.has_acls());
         let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
         let files = written.iter().map(|other| other.file.ignoring_data());
         for other in files.filter(|other| !Arc::ptr_eq(other, &from)) {
@@ -88,9 +88,9 @@ impl AttributeEditor {
         let Some(at) = own.map(|own| own.place()) else { return Ok(()) };
         // A value that replaces the key meanwhile may have inherited the old permissions.
         let mut changed = None;
-        while let Some(key) = self.store.records().child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
+        while let Some(key) = self.records.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
             self.set_permissions(key, &set, acl.as_deref())?;
-            self.store.attributes().wait_for_publication(key);
+            self.attributes.wait_for_publication(key);
             changed = Some(key);
         }
         Ok(())
@@ -98,10 +98,10 @@ impl AttributeEditor {
 
     /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
     fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
-        let shared = self.store.attributes().set_attr(key, set).and_then(|()| match acl {
-            Some(acl) => self.store.attributes().set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
-            None if self.store.disk().has_acls() => {
-                self.store.attributes().change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
+        let shared = self.attributes.set_attr(key, set).and_then(|()| match acl {
+            Some(acl) => self.attributes.set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
+            None if self.disk.has_acls() => {
+                self.attributes.change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
             }
             None => Ok(()),
         });

@@ -43,9 +43,9 @@ use crate::fuse::scheduler::schedule::Plan;
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
-use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
-use crate::store::lifetimes::ttl;
 use crate::store::attributes::change::PIN;
+use crate::store::lifetimes::ttl;
+use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
 use crate::store::{NodeId, ROOT, SetAttr};
 
 const TTL: &str = "user.fencefs.ttl";
@@ -144,7 +144,7 @@ impl AttributeEditor {
             self,
             who,
             id,
-            Plan::change(self.store.reader().is_cold(id)),
+            Plan::change(self.reader.is_cold(id)),
             reply,
             run,
             answer,
@@ -153,7 +153,7 @@ impl AttributeEditor {
 
     /// Whether a node is the root or a tenant's directory, which have no record.
     pub(super) fn is_top(&self, id: NodeId) -> bool {
-        id == ROOT || self.store.records().is_tenant_dir(id)
+        id == ROOT || self.records.is_tenant_dir(id)
     }
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
@@ -161,26 +161,28 @@ impl AttributeEditor {
         let file = || self.view.attributes(who, id)?.ok_or_else(unset);
         let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(unset);
         let text = match name {
-            ACL_ACCESS if self.store.disk().has_acls() => return kept(KEPT_ACCESS),
-            ACL_DEFAULT if self.store.disk().has_acls() => return kept(KEPT_DEFAULT),
+            ACL_ACCESS if self.disk.has_acls() => return kept(KEPT_ACCESS),
+            ACL_DEFAULT if self.disk.has_acls() => return kept(KEPT_DEFAULT),
             _ if name.starts_with("user.") && !is_ours(name) => return kept(name),
-            KEEP_DIRECTORIES if self.store.records().is_tenant_dir(id) => {
-                u8::from(self.store.attributes().keeps_directories(id)?).to_string()
+            KEEP_DIRECTORIES if self.records.is_tenant_dir(id) => {
+                u8::from(self.attributes.keeps_directories(id)?).to_string()
             }
-            GROUP_DIRECTORIES if self.store.records().is_tenant_dir(id) => return self.access.group_directories(id),
+            GROUP_DIRECTORIES if self.records.is_tenant_dir(id) => {
+                return self.access.group_directories(id);
+            }
             _ if self.is_top(id) => return Err(unset()),
-            TTL if !self.store.records().is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
-            PIN => self.store.tree().identity(id).map(|_| u8::from(self.store.records().is_pinned(id)))?.to_string(),
+            TTL if !self.records.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
+            PIN => self.tree.identity(id).map(|_| u8::from(self.records.is_pinned(id)))?.to_string(),
             RETAIN => self.retention(who, id)?.ok_or_else(unset)?.to_string(),
-            "user.fencefs.digest" => self.store.tree().identity(id)?.digest.to_string(),
-            "user.fencefs.tenant" => self.store.tree().identity(id)?.tenant.to_string(),
+            "user.fencefs.digest" => self.tree.identity(id)?.digest.to_string(),
+            "user.fencefs.tenant" => self.tree.identity(id)?.tenant.to_string(),
             "user.fencefs.epoch" => self
-                .store
-                .tree().identity(id)
-                .map(|it| self.store.storage().shown_epoch(&it.tenant, it.epoch))?
+                .tree
+                .identity(id)
+                .map(|it| self.root.storage().shown_epoch(&it.tenant, it.epoch))?
                 .to_string(),
             "user.fencefs.path" => {
-                self.store.tree().identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
+                self.tree.identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
             }
             _ => return Err(unset()),
         };
@@ -218,20 +220,24 @@ impl AttributeEditor {
         };
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
-            KEEP_DIRECTORIES => self.store.attributes().set_keeps_directories(id, parse_switch(name, value)?),
-            GROUP_DIRECTORIES if self.store.records().is_tenant_dir(id) => self.access.set_group_directories(id, value),
+            KEEP_DIRECTORIES => self.attributes.set_keeps_directories(id, parse_switch(name, value)?),
+            GROUP_DIRECTORIES if self.records.is_tenant_dir(id) => {
+                self.access.set_group_directories(id, value)
+            }
             "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
             PIN => {
                 let pinned = parse_switch(name, value)?;
                 // Before the change, which a publication would otherwise replace by the key's pin.
                 self.share_attribute(who, id, PIN, None)?;
-                let Subject::Staged(writing) = subject else { return self.store.attributes().set_pinned(id, pinned) };
+                let Subject::Staged(writing) = subject else {
+                    return self.attributes.set_pinned(id, pinned);
+                };
                 writing.integrity.set_own_attribute(PIN, true);
                 if !pinned {
                     self.set_retention(who, id, 0)?;
                 }
                 let staged = writing.unless_published(|staged| staged.pinned = pinned);
-                staged.map_or_else(|| self.store.attributes().set_pinned(writing.node, pinned), Ok)
+                staged.map_or_else(|| self.attributes.set_pinned(writing.node, pinned), Ok)
             }
             RETAIN => self.set_retention(who, id, parse_seconds(name, value)?),
             TTL => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
@@ -267,8 +273,8 @@ impl AttributeEditor {
         if self.is_top(id) {
             return Ok(None);
         }
-        self.store.mover().migrate(id)?;
-        let home = self.store.records().tenant_epoch_of(id)?;
+        self.mover.migrate(id)?;
+        let home = self.records.tenant_epoch_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
         change().map(Some)
     }
@@ -283,11 +289,12 @@ impl AttributeEditor {
     ) -> Result<()> {
         let write = |file: &_| {
             // Its publication counts the space.
-            self.store.writer().hold_room_for_record(id, file)?;
-            self.store.attributes().write_attribute(file, (name, value), mode)
+            self.writer.hold_room_for_record(id, file)?;
+            self.attributes.write_attribute(file, (name, value), mode)
         };
         subject.change_attribute(name, write).unwrap_or_else(|| {
-            let written = self.change_record(id, || self.store.attributes().set_key_attribute(id, (name, value), mode))?;
+            let written =
+                self.change_record(id, || self.attributes.set_key_attribute(id, (name, value), mode))?;
             let why = "the root and tenant directories cannot have user attributes";
             written.ok_or_else(|| Error::new(Kind::Unsupported, why))
         })
@@ -295,7 +302,7 @@ impl AttributeEditor {
 
     /// Removes an attribute; whether it was there.
     fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
-        let of_record = || self.store.attributes().change_attributes(id, |file| os::xattr_remove(file, name));
+        let of_record = || self.attributes.change_attributes(id, |file| os::xattr_remove(file, name));
         match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
             None => Ok(self.change_record(id, of_record)? == Some(true)),
@@ -304,7 +311,7 @@ impl AttributeEditor {
 
     fn set_acl(&self, who: Caller, id: NodeId, subject: Subject, name: &str, acl: &Acl) -> Result<()> {
         if !self.is_top(id) {
-            self.store.disk().note_acls();
+            self.disk.note_acls();
         }
         match name {
             ACL_DEFAULT => return self.write_kept(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set),
@@ -320,8 +327,8 @@ impl AttributeEditor {
     /// Sets how long a key lives, 0 for as long as its tenant's do; whether it had a time of its own.
     fn set_ttl(&self, who: Caller, id: NodeId, subject: Subject, seconds: u64) -> Result<bool> {
         let seconds = Some(seconds).filter(|seconds| *seconds > 0);
-        let had = subject.change_attribute(TTL, |file| self.store.lifetimes().set_ttl_of(file, seconds));
-        let had = had.unwrap_or_else(|| self.store.attributes().set_ttl(id, seconds))?;
+        let had = subject.change_attribute(TTL, |file| self.lifetimes.set_ttl_of(file, seconds));
+        let had = had.unwrap_or_else(|| self.attributes.set_ttl(id, seconds))?;
         let text = seconds.map(|seconds| seconds.to_string());
         self.share_attribute(who, id, TTL, text.as_deref().map(str::as_bytes)).map(|()| had)
     }
@@ -337,12 +344,12 @@ impl AttributeEditor {
             {
                 Ok(())
             }
-            Subject::Staged(writing) => self.store.tree().require_epoch(&writing.home, epoch),
+            Subject::Staged(writing) => self.tree.require_epoch(&writing.home, epoch),
             // What is edited in place is visible as it happens: its writer is refused before it has done anything.
             _ => {
                 let open =
                     self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?;
-                self.store.tree().require_epoch(&open.home, epoch)
+                self.tree.require_epoch(&open.home, epoch)
             }
         }
     }

@@ -21,7 +21,14 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Plan, Scheduled};
 use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
 use crate::os::{self, Attr};
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::editing::ValueEditor;
+use crate::store::quotas::Quotas;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 use crate::workers::pool::Work;
 
@@ -32,7 +39,14 @@ pub(super) struct FileCloser {
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    store: Arc<Store>,
+    writer: Arc<ValueWriter>,
+    editor: Arc<ValueEditor>,
+    attributes: Arc<AttributeWriter>,
+    reader: Arc<ValueReader>,
+    quotas: Arc<Quotas>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
 }
 
 impl Scheduled for FileCloser {
@@ -42,8 +56,9 @@ impl Scheduled for FileCloser {
 }
 
 impl FileCloser {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
@@ -56,7 +71,14 @@ impl FileCloser {
             opens: Arc::clone(opens),
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
-            store: Arc::clone(store),
+            writer: Arc::clone(store.writer()),
+            editor: Arc::clone(store.editor()),
+            attributes: Arc::clone(store.attributes()),
+            reader: Arc::clone(store.reader()),
+            quotas: Arc::clone(store.quotas()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
+            horizon: Arc::clone(store.horizon()),
         })
     }
 
@@ -78,7 +100,7 @@ impl FileCloser {
                 reply.error(errno(&e));
             });
         }
-        if let Some(Err(e)) = handle.edited().map(|id| self.store.editor().closes_edit(id, handle.file.awaited())) {
+        if let Some(Err(e)) = handle.edited().map(|id| self.editor.closes_edit(id, handle.file.awaited())) {
             log::info!("an edit in place failed at its close: {e}");
             self.publisher.note_put_edited(handle.open.node, Put::interrupted);
             return reply.error(errno(&e));
@@ -86,16 +108,16 @@ impl FileCloser {
         let Some(writing) = handle.writing.clone() else {
             handle.edits.inspect(|id| self.publisher.note_put_edited(*id, Put::closed));
             if handle.edits.is_some() && self.publisher.always_syncs() {
-                let store = Arc::clone(&self.store);
+                let attributes = Arc::clone(&self.attributes);
                 return self.workers.run(move || {
-                    reply.answer(store.attributes().sync_value(handle.open.node, handle.file.awaited(), false))
+                    reply.answer(attributes.sync_value(handle.open.node, handle.file.awaited(), false))
                 });
             }
             return reply.ok();
         };
         let (value, attr, after) =
             (Arc::clone(&writing), writing.attr(), self.scheduler.closing_beside(&writing));
-        let frees_room = writing.integrity.is_doomed() && !self.store.disk().has_ample_room();
+        let frees_room = writing.integrity.is_doomed() && !self.disk.has_ample_room();
         let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
             let refusal = closer.refusal_for_heir(who, &writing, &attr);
@@ -137,7 +159,7 @@ impl FileCloser {
             return writing.integrity.check_whole().err();
         }
         let at = writing.place();
-        self.store.writer().lack_of_room(&writing.home, writing.node, attr, self.store.records().child(at.dir, &at.name))
+        self.writer.lack_of_room(&writing.home, writing.node, attr, self.records.child(at.dir, &at.name))
     }
 
     /// FLUSH of a value that had `attr` when the request came.
@@ -165,7 +187,7 @@ impl FileCloser {
         writing.integrity.check_whole()?;
         // What was written since the publication went in place, and a close makes it as durable.
         if self.publisher.always_syncs() {
-            self.store.attributes().sync_value(writing.node, writing.file.awaited(), false)?;
+            self.attributes.sync_value(writing.node, writing.file.awaited(), false)?;
         }
         // The sync that published it may not have waited for the kernel.
         Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
@@ -193,11 +215,11 @@ impl FileCloser {
             |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
         let publishes_slowly = |writing: &PendingWrite| {
             writing.state(|write| write.is_synced)
-                || self.store.quotas().must_evict_for(attr().allocated_bytes())
-                || self.store.horizon().is_behind_horizon(writing.begun)
+                || self.quotas.must_evict_for(attr().allocated_bytes())
+                || self.horizon.is_behind_horizon(writing.begun)
         };
         self.publisher.always_syncs()
-            || self.store.reader().keeps_checksums() && is_read_back(attr().size_bytes)
+            || self.reader.keeps_checksums() && is_read_back(attr().size_bytes)
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
 
@@ -239,7 +261,7 @@ impl FileCloser {
             });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
-        let is_slow = is_slow || action == Action::Publish || !self.store.disk().has_ample_room();
+        let is_slow = is_slow || action == Action::Publish || !self.disk.has_ample_room();
         let work = if action == Action::Publish { Work::Change } else { Work::Free };
         let closer = Arc::clone(self);
         let finish = move || closer.workers.pace().of(|| done(closer.publisher.finish(&handle, action)));

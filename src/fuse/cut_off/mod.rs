@@ -32,9 +32,12 @@ use crate::fuse::reply::negative;
 use crate::key::RESERVED;
 use crate::os;
 use crate::os::device::Number;
+use crate::store::NodeId;
 use crate::store::open_writes::StagedState;
+use crate::store::survivors::Survivors;
 use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
-use crate::store::{NodeId, Store};
+use crate::store::tree::KeyTree;
+use crate::store::write_watch::WriteWatch;
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
@@ -89,8 +92,8 @@ pub(super) fn start(
         connection,
     });
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
-    revoker.store.survivors().set_descriptors(mount.clone());
-    revoker.store.watch().on_discarded(Arc::new(move |id, state, is_room_needed| {
+    revoker.survivors.set_descriptors(mount.clone());
+    revoker.watch.on_discarded(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
         mount.reach().is_some_and(|(revoker, route)| revoker.cut_off(id, state, means, route))
     }));
@@ -145,14 +148,17 @@ pub(super) struct DescriptorRevoker {
     lookups: Arc<LookupCounter>,
     opens: Arc<OpenFileTable>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    watch: Arc<WriteWatch>,
+    survivors: Arc<Survivors>,
+    tree: Arc<KeyTree>,
 }
 
-tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, store });
+tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, watch, survivors, tree });
 
 impl DescriptorRevoker {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         opens: &Arc<OpenFileTable>,
         lookups: &Arc<LookupCounter>,
@@ -164,7 +170,9 @@ impl DescriptorRevoker {
             lookups: Arc::clone(lookups),
             opens: Arc::clone(opens),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            watch: Arc::clone(store.watch()),
+            survivors: Arc::clone(store.survivors()),
+            tree: Arc::clone(store.tree()),
         })
     }
 
@@ -251,7 +259,7 @@ impl DescriptorRevoker {
         };
         let attr = || {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
-            Ok(self.view.value_attr(id, os::stat(&**open.file.awaited())?, self.store.tree().is_named(id)))
+            Ok(self.view.value_attr(id, os::stat(&**open.file.awaited())?, self.tree.is_named(id)))
         };
         Some(
             self.lookups

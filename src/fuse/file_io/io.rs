@@ -114,7 +114,7 @@ impl FileIo {
         // Checked after the read: the watch marks a value before it truncates it.
         handle.check_whole()?;
         self.keeps_edit(handle)?;
-        self.store.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.counters.get().read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
 
@@ -135,7 +135,7 @@ impl FileIo {
         let at = if request.has(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
         self.room_to_write(&handle, file, at, data.len() as u64)?;
         if may_evict && handle.edited().is_none() {
-            self.store.capacity().make_room_to_write(handle.open.home.number, data.len() as u64);
+            self.capacity.make_room_to_write(handle.open.home.number, data.len() as u64);
         }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
         let pages = tracked.as_deref().copied().flatten();
@@ -157,9 +157,7 @@ impl FileIo {
             write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
         };
         let written = match may_evict {
-            true => {
-                self.store.capacity().write_as_room_comes(handle.open.home.number, data.len() as u64, write)
-            }
+            true => self.capacity.write_as_room_comes(handle.open.home.number, data.len() as u64, write),
             false => write(),
         };
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
@@ -168,7 +166,7 @@ impl FileIo {
         }
         drop(tracked);
         written?;
-        self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.counters.get().written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         drop(behind);
         if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
             self.view.changed_behind(writing);
@@ -180,10 +178,10 @@ impl FileIo {
     /// next.
     fn room_to_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
         match (handle.edited(), &handle.writing) {
-            (Some(id), _) => self.store.capacity().room_to_write_edited(id, file, at.saturating_add(bytes)),
+            (Some(id), _) => self.capacity.room_to_write_edited(id, file, at.saturating_add(bytes)),
             (None, Some(writing)) => {
                 writing.integrity.check_whole()?;
-                let room = self.store.capacity().room_to_write_staged(writing.node, file, at, bytes);
+                let room = self.capacity.room_to_write_staged(writing.node, file, at, bytes);
                 room.inspect_err(|e| writing.integrity.fail(e))
             }
             (None, None) => Ok(()),
@@ -198,7 +196,7 @@ impl FileIo {
 
     /// Fails if the handle edits a value in place that has outgrown the quota.
     fn keeps_edit(&self, handle: &Handle) -> Result<()> {
-        handle.edited().map_or(Ok(()), |id| self.store.capacity().keeps_edit(id))
+        handle.edited().map_or(Ok(()), |id| self.capacity.keeps_edit(id))
     }
 
     /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
@@ -209,10 +207,10 @@ impl FileIo {
         let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
         match handle.writing.as_ref().filter(|_| !is_edited) {
             Some(writing) => self
-                .store
-                .writer().allocate_staged(id, file, &writing.integrity, range)
+                .writer
+                .allocate_staged(id, file, &writing.integrity, range)
                 .inspect(|()| _ = writing.step(Event::Sized(range.offset.saturating_add(range.length)))),
-            None => self.store.writer().allocate(id, file, is_edited, range),
+            None => self.writer.allocate(id, file, is_edited, range),
         }
     }
 
@@ -246,7 +244,7 @@ impl FileIo {
         self.room_to_write(&target, file, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
-        let copied = self.store.capacity().within_filesystem_quota(target.open.home.number, copy);
+        let copied = self.capacity.within_filesystem_quota(target.open.home.number, copy);
         // After any other error programs go on with write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()

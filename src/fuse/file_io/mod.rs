@@ -16,7 +16,11 @@ use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::space::Capacity;
+use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 
 /// Moves the data of open files.
@@ -27,7 +31,11 @@ pub(super) struct FileIo {
     writes: Arc<Writes>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
-    store: Arc<Store>,
+    writer: Arc<ValueWriter>,
+    attributes: Arc<AttributeWriter>,
+    capacity: Arc<Capacity>,
+    disk: Arc<Disk>,
+    counters: Arc<SharedCounters>,
 }
 
 impl Scheduled for FileIo {
@@ -37,8 +45,9 @@ impl Scheduled for FileIo {
 }
 
 impl FileIo {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
         writes: &Arc<Writes>,
@@ -53,7 +62,11 @@ impl FileIo {
             writes: Arc::clone(writes),
             opens: Arc::clone(opens),
             workers: Arc::clone(workers),
-            store: Arc::clone(store),
+            writer: Arc::clone(store.writer()),
+            attributes: Arc::clone(store.attributes()),
+            capacity: Arc::clone(store.capacity()),
+            disk: Arc::clone(store.disk()),
+            counters: Arc::clone(store.shared_counters()),
         })
     }
 }

@@ -35,7 +35,10 @@ impl FileIo {
 
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {
         let Some(writing) = handle.write() else {
-            return self.store.attributes().sync_value(handle.open.node, handle.file.awaited(), data_only).map(|()| None);
+            return self
+                .attributes
+                .sync_value(handle.open.node, handle.file.awaited(), data_only)
+                .map(|()| None);
         };
         // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
         // Nor does an empty value on another writer's inode, which must keep its locks.
@@ -56,7 +59,7 @@ impl FileIo {
         let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
         // An overwrite has no name yet: its publication syncs it.
         if writing.integrity.is_published() {
-            self.store.attributes().sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;
+            self.attributes.sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;
         }
         handle.check_whole().map(|()| stale)
     }

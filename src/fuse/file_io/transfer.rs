@@ -114,9 +114,9 @@ impl FileIo {
         let needs_grant = || {
             self.opens
                 .require_handle(request.fh)
-                .is_ok_and(|handle| self.store.capacity().needs_grant(handle.written_node()))
+                .is_ok_and(|handle| self.capacity.needs_grant(handle.written_node()))
         };
-        let needs_room = || self.store.capacity().may_refuse_write(data.len() as u64);
+        let needs_room = || self.capacity.may_refuse_write(data.len() as u64);
         // An edit in place that outgrows the quota evicts its own value, which may sync.
         let may_sync = || {
             self.publisher.always_syncs()
@@ -181,7 +181,7 @@ impl FileIo {
                 });
             }
             // An unnamed file has no FLUSH that would free its room.
-            Err(e) if may_evict && !self.store.disk().has_ample_room() => {
+            Err(e) if may_evict && !self.disk.has_ample_room() => {
                 let writing = self.pending_write_of(request.fh);
                 if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {
                     writing.staged.lock().free_lost_room();

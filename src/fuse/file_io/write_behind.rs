@@ -34,7 +34,7 @@ impl FileIo {
         let sees_all_uses =
             !self.opens.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
         // A lack of room is reported by the write that meets it.
-        let has_room = self.store.disk().has_ample_room() && !self.store.capacity().has_filesystem_quota();
+        let has_room = self.disk.has_ample_room() && !self.capacity.has_filesystem_quota();
         if !sees_all_uses || !has_room || self.workers.is_busy_changing() {
             return None;
         }

@@ -26,6 +26,7 @@ use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use crate::channels::threads::LEAVE;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::event_loops::EventLoops;
+use crate::fuse::hand_over::drain::{Drain, OpenFiles, OpenId, Turn};
 use crate::fuse::inodes::Inodes;
 use crate::fuse::inodes::incarnation::REST;
 use crate::fuse::kernel_cache::KernelCache;
@@ -40,10 +41,11 @@ use crate::os::device::{Number, duplicate};
 use crate::os::kernel::{self, Feature};
 use crate::os::mounts::number_of;
 use crate::os::notify;
-use crate::store::Store;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::recovery::Recovery;
 use crate::sync::spawn;
 use crate::workers::Workers;
-use drain::{Drain, OpenFiles, OpenId, Turn};
 
 /// How long a daemon serves at least before it lets go.
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
@@ -116,15 +118,15 @@ impl ReleasePlan {
         }
         let root = Arc::new(root);
         self.empty_large_cache(&hand_over, mountpoint, connection);
-        hand_over.store.recovery().prepare_hand_over();
+        hand_over.recovery.prepare_hand_over();
         let drain_wait =
-            if hand_over.store.disk().opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
+            if hand_over.disk.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
         hand_over.cache.pause_catching_up(true);
         let drained = self.drain(&hand_over, &root, Drain::begin(drain_wait, Instant::now()));
         hand_over.cache.pause_catching_up(false);
         drained?;
         tell_given_up(&hand_over.opens.needing_the_daemon(), drain_wait);
-        hand_over.store.recovery().note_hand_over();
+        hand_over.recovery.note_hand_over();
         hand_over.inodes.end_journal(hand_over.opens.nodes());
         self.ask_again()
     }
@@ -142,7 +144,7 @@ impl ReleasePlan {
             done?;
             hand_over.outwait(left, &mut drain);
             // Calls would otherwise wait while the stop syncs all that was written meanwhile.
-            if let Err(e) = hand_over.store.horizon().sync_names() {
+            if let Err(e) = hand_over.horizon.sync_names() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }
@@ -293,19 +295,22 @@ pub(super) struct HandOver {
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    recovery: Arc<Recovery>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
 }
 
 tables!(HandOver {
     held
 } except {
-    event_loops, lender, virtual_files, retries, gate, opens, workers, cache, inodes, store
+    event_loops, lender, virtual_files, retries, gate, opens, workers, cache, inodes, recovery, disk, horizon
 });
 
 impl HandOver {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
@@ -328,7 +333,9 @@ impl HandOver {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            recovery: Arc::clone(store.recovery()),
+            disk: Arc::clone(store.disk()),
+            horizon: Arc::clone(store.horizon()),
         })
     }
 

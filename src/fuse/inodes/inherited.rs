@@ -16,20 +16,24 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 use parking_lot::RwLock;
 
-use super::incarnation::Incarnation;
-use super::lines::{JournalPlace, cookies_of};
-use super::places::{Places, Position};
-use super::searches::Searches;
-use super::unfinished::UnfinishedPuts;
+use crate::fuse::inodes::incarnation::Incarnation;
+use crate::fuse::inodes::lines::{JournalPlace, cookies_of};
+use crate::fuse::inodes::places::{Places, Position};
+use crate::fuse::inodes::searches::Searches;
+use crate::fuse::inodes::unfinished::UnfinishedPuts;
 use crate::percent::{decode, encode};
-use crate::store::{NodeId, ROOT, Store};
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::stand_in::StandInState;
+use crate::store::tree::KeyTree;
+use crate::store::{NodeId, ROOT};
 use crate::tables::SplitMap;
 
 /// Gets the parent and the name of an inherited directory that a request uses and the store lacks, and may
 /// make it. It runs on the request's thread with no lock held, perhaps on several threads at once.
 pub(crate) struct MakeDirectory(pub(crate) Box<Make>);
 
-type Make = dyn Fn(&Arc<Store>, NodeId, &[u8]) + Send + Sync;
+type Make = dyn Fn(&StandInState, NodeId, &[u8]) + Send + Sync;
 
 // The exported `Takeover` holds one, and has both traits. A panic in the function ends the daemon.
 impl std::panic::UnwindSafe for MakeDirectory {}
@@ -79,7 +83,10 @@ tables!(States { by_position, adopted, unwritten });
 
 /// Numbers of earlier daemons', and what they stand for now.
 pub(in crate::fuse) struct InheritedInodes {
-    store: Arc<Store>,
+    stand_in_state: Arc<StandInState>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    records: Arc<Records>,
     top: NodeId,
     pub(super) places: Places,
     states: RwLock<States>,
@@ -103,11 +110,11 @@ pub(in crate::fuse) struct InheritedInodes {
 
 tables!(InheritedInodes {
     places, states, files, missing_files, undecided_moves, vacated, refused_opens
-} except { store, searches, puts });
+} except { stand_in_state, tree, removing, records, searches, puts });
 
 /// What stands at a place now.
-fn find(store: &Store, top: NodeId, places: &Places, place: (u64, &str)) -> Option<NodeId> {
-    path_to(places, place)?.iter().try_fold(top, |dir, name| store.records().child(dir, name))
+fn find(records: &Records, top: NodeId, places: &Places, place: (u64, &str)) -> Option<NodeId> {
+    path_to(places, place)?.iter().try_fold(top, |dir, name| records.child(dir, name))
 }
 
 /// The names that lead from the root of the mount to a place.
@@ -125,8 +132,9 @@ fn path_to(places: &Places, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u
 
 impl InheritedInodes {
     /// Reads what an earlier daemon has written down of a mount with the root `top`.
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(in crate::fuse) fn read(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         top: NodeId,
         text: &str,
         make_missing: Option<MakeDirectory>,
@@ -136,7 +144,7 @@ impl InheritedInodes {
         for (number, target) in notes.moving {
             let Some(at) = places.of_number(number) else { continue };
             // The daemon died in a move, which has taken place if the old name is free.
-            match find(store, top, &places, places.place(at)) {
+            match find(store.records(), top, &places, places.place(at)) {
                 Some(_) => {}
                 None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
                 None => places.put(number, &target),
@@ -146,7 +154,11 @@ impl InheritedInodes {
         let by_position: Vec<State> = (0..places.end()).map(first_state).collect();
         let pending = by_position.iter().filter(|state| **state == State::Pending).count();
         let mut known = InheritedInodes {
-            store: Arc::clone(store),
+            stand_in_state: Arc::clone(store.stand_in_state()),
+            tree: Arc::clone(store.tree()),
+            removing: Arc::clone(store.removing()),
+            records: Arc::clone(store.records()),
+
             top,
             places,
             states: RwLock::new(States { by_position, pending, ..States::default() }),
@@ -172,7 +184,7 @@ impl InheritedInodes {
             if closed.contains(&place.parent) || !closed.is_empty() && is_struck() {
                 continue;
             }
-            match find(store, top, &known.places, (place.parent, &place.word)) {
+            match find(store.records(), top, &known.places, (place.parent, &place.word)) {
                 Some(id) => _ = known.files.insert(number, id),
                 None if known.make_missing.is_some() => {
                     known.missing_files.push((number, place.into_owned()))
@@ -191,11 +203,11 @@ impl InheritedInodes {
                 return Some(self.top);
             }
             let path = path_to(&self.places, self.places.place(self.places.of_number(number)?))?;
-            path.iter().try_fold(self.top, |dir, name| self.store.stand_in_state().child_even_if_hidden(dir, name))
+            path.iter().try_fold(self.top, |dir, name| self.stand_in_state.child_even_if_hidden(dir, name))
         };
         let mut closed = HashSet::new();
         for (number, user) in searches.iter() {
-            if stored(number).is_some_and(|dir| !self.store.stand_in_state().may_search(user, dir)) {
+            if stored(number).is_some_and(|dir| !self.stand_in_state.may_search(user, dir)) {
                 closed.insert(number);
             }
         }
@@ -212,7 +224,7 @@ impl InheritedInodes {
         let (parent, word) = self.places.place(at);
         let dir = if parent == ROOT.0 { self.top } else { self.adopt(parent)? };
         let name = decode(word.as_bytes())?;
-        self.store.records().child(dir, &name).is_none().then(|| (dir, name.into()))
+        self.records.child(dir, &name).is_none().then(|| (dir, name.into()))
     }
 
     pub(super) fn state(&self, at: Position) -> State {
@@ -252,15 +264,15 @@ impl InheritedInodes {
     /// Asks the store for a pending directory whose parent is known.
     fn look_for(&self, parent: NodeId, at: Position, cause: Cause) -> State {
         let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return State::Struck };
-        let find = || self.store.records().child(parent, &name).filter(|id| self.store.records().is_directory(*id));
+        let find = || self.records.child(parent, &name).filter(|id| self.records.is_directory(*id));
         if let Some(id) = find() {
             return State::Adopted(id);
         }
         let missing = match &self.make_missing {
-            _ if self.store.removing().will_restore_directories_at(parent) => State::Pending,
-            Some(MakeDirectory(make)) if parent == self.top || self.store.tree().is_named(parent) => {
+            _ if self.removing.will_restore_directories_at(parent) => State::Pending,
+            Some(MakeDirectory(make)) if parent == self.top || self.tree.is_named(parent) => {
                 if cause == Cause::Use {
-                    make(&self.store, parent, &name);
+                    make(&self.stand_in_state, parent, &name);
                 }
                 State::Pending
             }
@@ -278,7 +290,7 @@ impl InheritedInodes {
             return before;
         }
         let is_free = |id: &NodeId| states.adopted.get(id).is_none();
-        let adopted = found.node().filter(is_free).filter(|id| self.store.tree().retain_for_good(*id).is_ok());
+        let adopted = found.node().filter(is_free).filter(|id| self.tree.retain_for_good(*id).is_ok());
         match adopted {
             Some(id) => states.adopted.insert(id, at),
             None => states.unwritten.push(self.places.number(at)),
@@ -316,7 +328,7 @@ impl InheritedInodes {
 
     /// The number that a directory has kept.
     pub(in crate::fuse) fn number(&self, id: NodeId) -> Option<u64> {
-        if self.has_pending() && self.store.records().is_directory(id) {
+        if self.has_pending() && self.records.is_directory(id) {
             self.adopt_node(id);
         }
         self.position_of(id).map(|at| self.places.number(at))
@@ -335,7 +347,7 @@ impl InheritedInodes {
                 number = self.places.number(at);
                 break;
             }
-            let (parent, name) = self.store.tree().place(id).ok().filter(|_| id != ROOT)?;
+            let (parent, name) = self.tree.place(id).ok().filter(|_| id != ROOT)?;
             names.push(name);
             id = parent;
         }

@@ -191,7 +191,7 @@ impl Inodes {
     }
 
     fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalPlace<'static>> {
-        let (parent, name) = self.store.tree().place(id).ok()?;
+        let (parent, name) = self.tree.place(id).ok()?;
         Some(JournalPlace::new(is_directory, self.number(parent).0, &name))
     }
 
@@ -243,7 +243,7 @@ impl Inodes {
             let nodes = next_after(cached, &mut rewrite.cached);
             is_whole &= nodes.len() < REPEATED_AT_ONCE;
             for id in nodes {
-                match self.store.tree().is_referred_to(id) {
+                match self.tree.is_referred_to(id) {
                     true => lines.push(Line::Cached(self.number(id).0)),
                     // A failed request gives its reference back to the store directly.
                     false => _ = cached.remove(&id),
@@ -364,9 +364,9 @@ impl Inodes {
     pub(in crate::fuse) fn release(&self, id: NodeId, references: u64) {
         let lists_node = |journal: &Journal| journal.cached.is_some() || journal.directories.contains(&id);
         let mut journal = self.lock_journal().filter(|journal| lists_node(journal));
-        self.store.tree().release(id, references);
+        self.tree.release(id, references);
         if let Some(journal) = &mut journal
-            && !self.store.tree().is_referred_to(id)
+            && !self.tree.is_referred_to(id)
         {
             self.strike(journal, id);
             if let Some(cached) = &mut journal.cached {
@@ -431,7 +431,7 @@ impl Inodes {
         let own = open.into_iter().map(|id| (self.number(id).0, id));
         for (number, id) in own.chain(self.inherited.files()) {
             let mut above = id;
-            while let Ok((parent, _)) = self.store.tree().place(above)
+            while let Ok((parent, _)) = self.tree.place(above)
                 && parent != self.top
                 && parent != above
             {

@@ -21,15 +21,20 @@ use fuser::INodeNo;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
-use crate::store::{NOWHERE, NodeId, ROOT, Store};
-use incarnation::{Incarnation, VIRTUAL_BIT, of_an_earlier_daemon};
-use inherited::{InheritedInodes, MakeDirectory};
-use journal::Journal;
-use puts::Puts;
+use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_BIT, of_an_earlier_daemon};
+use crate::fuse::inodes::inherited::{InheritedInodes, MakeDirectory};
+use crate::fuse::inodes::journal::Journal;
+use crate::fuse::inodes::puts::Puts;
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::tree::KeyTree;
+use crate::store::{NOWHERE, NodeId, ROOT};
 
 /// The numbers of one mount.
 pub(super) struct Inodes {
-    store: Arc<Store>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    records: Arc<Records>,
     top: NodeId,
     incarnation: Incarnation,
     /// The highest slot that the kernel has got from this daemon. A higher one is a number of an earlier lap.
@@ -47,13 +52,17 @@ pub(super) struct Inodes {
     ended_moves: AtomicU64,
 }
 
-tables!(Inodes { inherited, journal, puts } except { store });
+tables!(Inodes { inherited, journal, puts } except { tree, removing, records });
 
 impl Inodes {
     /// Of a connection that ends with this daemon.
-    pub(super) fn new(store: &Arc<Store>, top: NodeId) -> Self {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
+    pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
         Inodes {
-            store: Arc::clone(store),
+            tree: Arc::clone(store.tree()),
+            removing: Arc::clone(store.removing()),
+            records: Arc::clone(store.records()),
+
             top,
             incarnation: Incarnation::default(),
             highest_slot: AtomicU32::new(u32::MAX),
@@ -67,8 +76,9 @@ impl Inodes {
     }
 
     /// Of a connection that a supervisor keeps: reads the last daemon's journal from `file`, and goes on with it.
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn handed(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         top: NodeId,
         incarnation: Incarnation,
         file: File,
@@ -88,7 +98,10 @@ impl Inodes {
         inherited.puts.interrupt_writers();
         let puts = Mutex::new(Puts::new(std::mem::take(&mut inherited.puts)));
         let inodes = Inodes {
-            store: Arc::clone(store),
+            tree: Arc::clone(store.tree()),
+            removing: Arc::clone(store.removing()),
+            records: Arc::clone(store.records()),
+
             top,
             incarnation,
             highest_slot,
@@ -133,7 +146,7 @@ impl Inodes {
     /// Strikes the pending directories that a removal has taken from these tenants.
     pub(super) fn note_emptied(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_pending() {
-            let emptied = tenants.filter(|dir| !self.store.removing().will_restore_directories_at(*dir));
+            let emptied = tenants.filter(|dir| !self.removing.will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
             self.inherited.strike_children(|parent| numbers.contains(&parent));
         }
@@ -244,7 +257,10 @@ mod tests {
         let (_dir, fs) = quiet();
         let top = fs.inodes.top();
         let file = journal_of_four();
-        let make = || MakeDirectory(Box::new(|store, dir, name| _ = store.make_dir(dir, name, OWNER)));
+        let make = || {
+            let namespace = Arc::clone(fs.store.namespace());
+            MakeDirectory(Box::new(move |_, dir, name| _ = namespace.make_dir(dir, name, OWNER)))
+        };
         let inodes = follow(&fs, &file, Some(make()));
         assert_eq!(inodes.inherited().adopt(12), None);
         let b = inodes.node(INodeNo(12)).unwrap();

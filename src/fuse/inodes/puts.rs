@@ -7,14 +7,15 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
 
-use super::Inodes;
-use super::journal::Journal;
-use super::lines::Line;
-use super::put_name::PutName;
-use super::unfinished::{Change, Loss, Move, Put, UnfinishedPuts};
 use crate::error::Result;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::journal::Journal;
+use crate::fuse::inodes::lines::Line;
+use crate::fuse::inodes::put_name::PutName;
+use crate::fuse::inodes::unfinished::{Change, Loss, Move, Put, UnfinishedPuts};
 use crate::fuse::writes::EntryName;
-use crate::store::{NodeId, Store};
+use crate::store::NodeId;
+use crate::store::tree::KeyTree;
 
 /// The list, and the directories that are being renamed, each with the path under which its puts are listed.
 #[derive(Debug, Default)]
@@ -36,13 +37,13 @@ impl Puts {
 }
 
 /// The path of each directory, all at one moment.
-fn paths_of(store: &Store, dirs: impl Iterator<Item = NodeId>) -> Vec<Option<PutName>> {
-    let keys = store.tree().keys_of_directories(dirs).into_iter();
+fn paths_of(tree: &KeyTree, dirs: impl Iterator<Item = NodeId>) -> Vec<Option<PutName>> {
+    let keys = tree.keys_of_directories(dirs).into_iter();
     keys.map(|found| found.map(|(tenant, key)| PutName::new(tenant.as_str(), key.as_bytes()))).collect()
 }
 
 struct LockedPuts<'a> {
-    store: &'a Store,
+    tree: &'a KeyTree,
     puts: MutexGuard<'a, Puts>,
     journal: Option<MutexGuard<'a, Journal>>,
 }
@@ -51,7 +52,7 @@ impl LockedPuts<'_> {
     /// The path of a directory, and `None` if it is gone. The list then agrees with the moment of that path.
     fn path_of(&mut self, dir: NodeId) -> Option<PutName> {
         let moving = self.puts.moving.iter().map(|(id, _)| *id);
-        let mut paths = paths_of(self.store, moving.chain([dir])).into_iter();
+        let mut paths = paths_of(self.tree, moving.chain([dir])).into_iter();
         let mut moves = Vec::new();
         for (_, listed) in &mut self.puts.moving {
             let now = paths.next().flatten().unwrap_or_else(|| listed.clone());
@@ -103,7 +104,7 @@ impl LockedPuts<'_> {
 impl Inodes {
     fn lock_puts(&self) -> LockedPuts<'_> {
         let journal = self.lock_journal();
-        LockedPuts { store: &self.store, puts: self.puts.lock(), journal }
+        LockedPuts { tree: &self.tree, puts: self.puts.lock(), journal }
     }
 
     fn unlock_and_shorten(&self, locked: LockedPuts<'_>) {
@@ -117,7 +118,7 @@ impl Inodes {
     /// queue behind one that waits for the store's index.
     fn lock_put(&self, at: &EntryName) -> Option<(LockedPuts<'_>, PutName)> {
         let ended_moves = self.ended_moves.load(Ordering::Acquire);
-        let name = paths_of(&self.store, [at.dir].into_iter()).pop()??.join(&at.name);
+        let name = paths_of(&self.tree, [at.dir].into_iter()).pop()??.join(&at.name);
         let mut locked = self.lock_puts();
         let may_have_moved =
             locked.puts.has_moving_directory() || self.ended_moves.load(Ordering::Acquire) != ended_moves;
@@ -157,7 +158,7 @@ impl Inodes {
         to: &EntryName,
         rename: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let begun = self.store.records().is_directory(id).then(|| self.lock_puts().begin_move(id, to)).flatten();
+        let begun = self.records.is_directory(id).then(|| self.lock_puts().begin_move(id, to)).flatten();
         let renamed = rename();
         if let Some(begun) = begun {
             let mut locked = self.lock_puts();

@@ -113,7 +113,7 @@ impl Inodes {
 
     /// Whether `.fencefs` is the reserved name in this directory.
     pub(crate) fn reserves(&self, parent: NodeId, name: &[u8]) -> bool {
-        name == RESERVED && (parent == self.top() || self.store.records().is_tenant_dir(parent))
+        name == RESERVED && (parent == self.top() || self.records.is_tenant_dir(parent))
     }
 
     /// Refuses changes of the reserved name.

@@ -38,12 +38,12 @@ use crate::store::{NodeId, ROOT};
 
 /// Has the store ask this mount whenever it accepts or ends a removal.
 pub(in crate::fuse) fn start(cache: &Arc<KernelCache>) {
-    let store = &cache.store;
     let accepted = Arc::downgrade(cache);
     let opened = Arc::downgrade(cache);
-    store
-        .removing().on_opened(Arc::new(move || opened.upgrade().iter().for_each(|cache| cache.await_overdue_entries())));
-    store.removing().on_accepted(Arc::new(move || accepted.upgrade().is_none_or(|cache| cache.forget_names())));
+    cache
+        .removing
+        .on_opened(Arc::new(move || opened.upgrade().iter().for_each(|cache| cache.await_overdue_entries())));
+    cache.removing.on_accepted(Arc::new(move || accepted.upgrade().is_none_or(|cache| cache.forget_names())));
 }
 
 impl KernelCache {
@@ -57,7 +57,7 @@ impl KernelCache {
         let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, _)| *dir).collect();
         listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.listing_changed(dir));
         let covers_mount = match self.inodes.top() {
-            ROOT => self.store.removing().scope_state(&Scope::Global).is_some(),
+            ROOT => self.removing.scope_state(&Scope::Global).is_some(),
             tenant => is_closed(tenant),
         };
         covers_mount

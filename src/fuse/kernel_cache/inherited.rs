@@ -37,7 +37,7 @@ pub(in crate::fuse) fn start(cache: &Arc<KernelCache>, invalidator: Invalidator)
     let rest = first.split_off(done_at_start().min(first.len()));
     cache.forget_first_inherited(&invalidator, first);
     // An interim daemon leaves the rest to the next one, and the processors to the opening of the store.
-    if rest.is_empty() || cache.store.disk().opening_store().is_some() {
+    if rest.is_empty() || cache.disk.opening_store().is_some() {
         return Ok(());
     }
     cache.has_inherited_listings.store(true, Ordering::Release);

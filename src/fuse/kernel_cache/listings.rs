@@ -55,7 +55,7 @@ impl KernelCache {
     /// A thread begins to list a directory. Not for the event loop.
     pub(in crate::fuse) fn begin_listing(&self, dir: NodeId, tid: u32) {
         let is_inherited = dir == self.inodes.top() || self.inodes.inherited().number(dir).is_some();
-        let may_be_cached = self.store.tree().note_listed(dir) || is_inherited;
+        let may_be_cached = self.tree.note_listed(dir) || is_inherited;
         if self.listed.lock().get(&dir).is_some_and(Option::is_some) {
             return;
         }

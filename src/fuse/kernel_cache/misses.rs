@@ -87,7 +87,7 @@ impl KernelCache {
         let names = sample.len() as u64 * SAMPLED;
         drop(sample);
         if names > LEAST_ALLOWED
-            && names > self.store.tree().key_count()
+            && names > self.tree.key_count()
             && !self.misses.is_dropping.swap(true, Ordering::SeqCst)
         {
             self.drop_misses();

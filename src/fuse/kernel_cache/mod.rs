@@ -67,21 +67,26 @@ use std::time::Duration;
 
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
-use super::inodes::Inodes;
-use super::writes::EntryName;
-use super::{CACHE_TTL, NO_CACHE};
 use crate::error::Result;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::invalidate::Invalidation;
+use crate::fuse::kernel_cache::lanes::{Lane, Lanes};
+use crate::fuse::writes::EntryName;
+use crate::fuse::{CACHE_TTL, NO_CACHE};
 use crate::os::device::Number;
 use crate::os::kernel::{self, Feature};
 use crate::os::notify;
+use crate::store::NodeId;
+use crate::store::disk::Disk;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::{NodeId, Store};
+use crate::store::records::Records;
+use crate::store::removal::Removing;
+use crate::store::report::events::Events;
+use crate::store::tree::KeyTree;
 use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;
 use crate::workers::request::carry;
-use invalidate::Invalidation;
-use lanes::{Lane, Lanes};
 
 /// An entry that the kernel must forget before a request is answered.
 pub(super) type Stale = Option<EntryName>;
@@ -95,7 +100,11 @@ const AWAITED_PER_CLOSE: usize = 2;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
 pub(super) struct KernelCache {
-    store: Arc<Store>,
+    tree: Arc<KeyTree>,
+    removing: Arc<Removing>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    events: Arc<Events>,
     inodes: Arc<Inodes>,
     /// For notifications from the caller's own thread.
     notifier: Mutex<Option<Notifier>>,
@@ -126,7 +135,7 @@ pub(super) struct KernelCache {
 
 tables!(KernelCache {
     awaited, unawaited, stale, listed, listed_early, replaced, overdue, misses
-} except { store, inodes });
+} except { tree, removing, records, disk, inodes });
 
 /// How long the kernel may cache an answer that only the feature `invalidation` can take back.
 pub(super) fn longest_ttl(invalidation: Feature) -> Duration {
@@ -138,11 +147,17 @@ fn is_closed(home: &TenantEpoch) -> bool {
 }
 
 impl KernelCache {
-    pub(super) fn new(store: &Arc<Store>, inodes: &Arc<Inodes>) -> Self {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
+    pub(super) fn new(store: &crate::store::Store, inodes: &Arc<Inodes>) -> Self {
         let mut listed = SplitMap::default();
         listed.insert(inodes.top(), None);
         KernelCache {
-            store: Arc::clone(store),
+            tree: Arc::clone(store.tree()),
+            removing: Arc::clone(store.removing()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
+            events: Arc::clone(store.events()),
+
             inodes: Arc::clone(inodes),
             notifier: Mutex::default(),
             device: Mutex::default(),
@@ -268,7 +283,7 @@ impl KernelCache {
         let (Invalidation::Entry { parent: ino, .. } | Invalidation::Inode { ino }) = invalidation else {
             return None;
         };
-        self.inodes.node(*ino).and_then(|id| self.store.records().tenant_epoch_of(id)).ok().map(|home| home.number)
+        self.inodes.node(*ino).and_then(|id| self.records.tenant_epoch_of(id)).ok().map(|home| home.number)
     }
 
     /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
@@ -280,7 +295,7 @@ impl KernelCache {
 
     /// Whether a removal has closed the fence of a node's tenant.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.store.records().tenant_epoch_of(id).is_ok_and(|home| is_closed(&home))
+        self.records.tenant_epoch_of(id).is_ok_and(|home| is_closed(&home))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
@@ -315,10 +330,11 @@ impl KernelCache {
     /// A job that tells the store if the kernel has dropped a directory that it got from an earlier daemon. FORGET cannot tell, since
     /// that daemon's count of references is unknown.
     fn probe_inherited(&self, id: NodeId, number: u64) -> Option<Job> {
-        let (device, store) = (self.device()?, Arc::clone(&self.store));
+        let device = self.device()?;
+        let tree = Arc::clone(&self.tree);
         Some(Box::new(move || {
             if matches!(notify::invalidate_attributes(device.as_fd(), number), Ok(false)) {
-                store.tree().note_directory_dropped(id);
+                tree.note_directory_dropped(id);
             }
         }))
     }
@@ -350,8 +366,8 @@ impl KernelCache {
     pub(super) fn note_released(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().number(id) {
-            Some(_) => !self.store.tree().exists(id),
-            None => id != self.inodes.top() && !self.store.tree().is_referred_to(id),
+            Some(_) => !self.tree.exists(id),
+            None => id != self.inodes.top() && !self.tree.is_referred_to(id),
         };
         // A look-up may bring the node back at any time, so each table stays locked from the check to the change.
         for notes in [&self.replaced, &self.listed_early] {

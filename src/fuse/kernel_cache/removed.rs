@@ -68,7 +68,7 @@ impl KernelCache {
             // A look-up that was answered before the removal may have brought them back.
             held.iter().for_each(|id| self.forget_attributes(*id));
         }
-        let gone: Vec<_> = held.into_iter().filter(|id| !self.store.tree().outlasts_removal(*id)).collect();
+        let gone: Vec<_> = held.into_iter().filter(|id| !self.tree.outlasts_removal(*id)).collect();
         self.inodes.note_gone(&gone);
         self.await_inherited_listings();
     }
@@ -90,7 +90,7 @@ impl KernelCache {
         while !known.is_empty() && known.len() < before {
             before = known.len();
             std::thread::sleep(FORGETS_WAIT);
-            known.retain(|id| self.store.tree().exists(*id));
+            known.retain(|id| self.tree.exists(*id));
         }
         known
     }
@@ -105,14 +105,14 @@ impl KernelCache {
         let (sender, forgotten) = mpsc::channel();
         let Some(lanes) = self.unawaited.lock().clone() else { return forgotten };
         let is_topmost = |id: &&NodeId| {
-            self.store.records().is_directory(**id)
-                && self.store.tree().parent(**id).is_ok_and(|dir| self.store.records().is_tenant_dir(dir))
+            self.records.is_directory(**id)
+                && self.tree.parent(**id).is_ok_and(|dir| self.records.is_tenant_dir(dir))
         };
         let (topmost, others): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(is_topmost);
         for (parent, name) in
-            others.into_iter().chain(topmost).filter_map(|id| self.store.records().last_place(id).ok())
+            others.into_iter().chain(topmost).filter_map(|id| self.records.last_place(id).ok())
         {
-            if self.store.records().child(parent, &name).is_none() {
+            if self.records.child(parent, &name).is_none() {
                 let sender = sender.clone();
                 let then = Some(Box::new(move || _ = sender.send(())) as Job);
                 let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };

@@ -21,7 +21,7 @@ pub(in crate::fuse) fn start(
     workers: &Arc<Workers>,
     invalidator: Invalidator,
 ) -> Result<()> {
-    let events = cache.store.events().subscribe();
+    let events = cache.events.subscribe();
     let cache = Arc::downgrade(cache);
     let workers = Arc::downgrade(workers);
     // A removal may have millions of entries, and other tenants' events and removals must not wait for them.

@@ -43,9 +43,9 @@ impl RecordLender {
         let (batch, number) = load_ioctls::parse(argument)?;
         let (through, channel) = (self.handles_for(who, ino)?, self.channels.get(number)?);
         let ((dir, credentials), opener) = (self.searched(who, ino)?, self.opens.processes.opener(who));
-        self.opens.activity.note(self.store.records().tenant_epoch_of(dir)?.number, Instant::now());
+        self.opens.activity.note(self.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
-            self.store.reader().lend_value(id, opener, through, |file: &File, attr| {
+            self.reader.lend_value(id, opener, through, |file: &File, attr| {
                 self.opens.spare_descriptors(who, file)?;
                 self.access.may_access(&credentials, id, file, attr, READ)
             })
@@ -69,16 +69,17 @@ impl RecordLender {
 
     /// Brings what the opens of these names need into memory on other threads, so that their reads of the disk overlap.
     fn read_ahead(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
-        for id in names.iter().filter_map(|name| self.store.records().child(dir, name)) {
-            let (store, through) = (Arc::clone(&self.store), Arc::clone(through));
-            self.workers.run_as(Work::Lookup, move || store.reader().prepare_to_lend(id, &through));
+        for id in names.iter().filter_map(|name| self.records.child(dir, name)) {
+            let reader = Arc::clone(&self.reader);
+            let through = Arc::clone(through);
+            self.workers.run_as(Work::Lookup, move || reader.prepare_to_lend(id, &through));
         }
     }
 
     /// The directory of a request, if the caller may search it. The kernel has checked those above it.
     fn searched(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
         let (dir, credentials) = (self.inodes.node(ino)?, who.credentials());
-        let attr = self.store.records().tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
+        let attr = self.records.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }
@@ -92,12 +93,12 @@ impl RecordLender {
         if !self.writes.at(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }
-        self.store.reader().value_in(dir, name)
+        self.reader.value_in(dir, name)
     }
 
     /// Turns the outcome for a name into its errno, and counts a miss.
     fn counted<T>(&self, dir: NodeId, name: &[u8], found: Result<Option<T>>) -> std::result::Result<T, i32> {
         let found = found.map_err(|_| libc::EAGAIN)?;
-        found.ok_or(libc::ENOENT).inspect_err(|_| self.store.hits().count_batched_miss(dir, name))
+        found.ok_or(libc::ENOENT).inspect_err(|_| self.hits.count_batched_miss(dir, name))
     }
 }

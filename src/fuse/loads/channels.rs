@@ -160,10 +160,7 @@ impl RecordLender {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
-        self.store
-            .records()
-            .lending_handles(users)
-            .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
+        self.records.lending_handles(users).map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
     /// Opens records for a caller in the directory `ino`, if it may borrow them.
@@ -171,7 +168,7 @@ impl RecordLender {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
         if !lending::may_borrow(who.tid) {
-            self.store.reader().count_refused_loan(self.inodes.node_or_nowhere(ino), LoanRefusal::Client);
+            self.reader.count_refused_loan(self.inodes.node_or_nowhere(ino), LoanRefusal::Client);
             return Err(Error::new(Kind::NotPermitted, LoanRefusal::Client.describe()));
         }
         Ok(handles)
@@ -179,7 +176,8 @@ impl RecordLender {
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
     pub(crate) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
-        let home = self.handles_for(who, ino).and_then(|_| self.store.records().tenant_epoch_of(self.inodes.node(ino)?));
+        let home =
+            self.handles_for(who, ino).and_then(|_| self.records.tenant_epoch_of(self.inodes.node(ino)?));
         let number = match home.and_then(|home| self.channels.begin(home.number)) {
             Ok(number) => number,
             Err(e) => return reply.answer(Err(e)),
@@ -205,7 +203,7 @@ impl RecordLender {
         if self.gate.is_closed() {
             return Err(Error::new(Kind::Busy, "the mount is being handed over"));
         }
-        self.store.records().begin_lending()?;
+        self.records.begin_lending()?;
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;

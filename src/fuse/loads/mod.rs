@@ -14,6 +14,7 @@ use crate::config::MountSettings;
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
 use crate::fuse::inodes::Inodes;
+use crate::fuse::loads::channels::Channels;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::pending_write::Writes;
 use crate::fuse::open_files::table::OpenFileTable;
@@ -21,9 +22,10 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::takeover::gate::Gate;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::Store;
+use crate::store::hits::HitCounter;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
 use crate::workers::Workers;
-use channels::Channels;
 
 /// Serves the ioctls with which the client library loads values.
 pub(super) struct RecordLender {
@@ -39,13 +41,15 @@ pub(super) struct RecordLender {
     workers: Arc<Workers>,
     inodes: Arc<Inodes>,
     settings: Arc<MountSettings>,
-    store: Arc<Store>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    records: Arc<Records>,
 }
 
 tables!(RecordLender {
     channels
 } except {
-    revoker, virtual_files, scheduler, access, view, gate, writes, opens, workers, inodes, settings, store
+    revoker, virtual_files, scheduler, access, view, gate, writes, opens, workers, inodes, settings, reader, hits, records
 });
 
 impl Scheduled for RecordLender {
@@ -56,8 +60,9 @@ impl Scheduled for RecordLender {
 
 impl RecordLender {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         settings: &Arc<MountSettings>,
         inodes: &Arc<Inodes>,
         workers: &Arc<Workers>,
@@ -83,7 +88,9 @@ impl RecordLender {
             workers: Arc::clone(workers),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            store: Arc::clone(store),
+            reader: Arc::clone(store.reader()),
+            hits: Arc::clone(store.hits()),
+            records: Arc::clone(store.records()),
         })
     }
 }

@@ -14,7 +14,8 @@ use crate::fuse::inodes::Inodes;
 use crate::fuse::inodes::incarnation::REST;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::takeover::gate::Gate;
-use crate::store::{NodeId, Store};
+use crate::store::NodeId;
+use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
 /// The largest BATCH_FORGET that an event loop handles itself. When the kernel drops its cache, one can have a million nodes.
@@ -26,12 +27,13 @@ pub(super) struct LookupCounter {
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    tree: Arc<KeyTree>,
 }
 
 impl LookupCounter {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
@@ -42,7 +44,7 @@ impl LookupCounter {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            tree: Arc::clone(store.tree()),
         })
     }
 
@@ -76,7 +78,7 @@ impl LookupCounter {
 
     /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
     pub(super) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.store.tree().retain(id)?;
+        self.tree.retain(id)?;
         self.inodes.note_inode(id);
         answer().inspect_err(|_| self.release_node(id, 1))
     }

@@ -643,7 +643,14 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("getxattr", Operation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
         if name == at_rest::ATTRIBUTE {
-            return at_rest::answer(&fs.store, &fs.workers, &fs.publisher, size, reply);
+            return at_rest::answer(
+                fs.store.watch(),
+                fs.store.keeper(),
+                &fs.workers,
+                &fs.publisher,
+                size,
+                reply,
+            );
         } else if name == at_rest::TABLES {
             return at_rest::answer_with_tables(&*fs, size, reply);
         }

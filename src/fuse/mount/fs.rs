@@ -97,7 +97,7 @@ impl Fs {
             lending: Some(false),
             lending_off_reason: None,
         });
-        report_errors_to(&store);
+        report_errors_to(store.disk_check());
         let settings = Arc::new(settings.clone());
         let cache = Arc::new(KernelCache::new(&store, &inodes));
         let opens = Arc::new(OpenFileTable::new(inodes.incarnation()));
@@ -188,7 +188,8 @@ impl Fs {
             &attribute_editor,
         );
         let stand_in = store
-            .disk().is_stand_in()
+            .disk()
+            .is_stand_in()
             .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
         let event_loops = EventLoops::new(&workers, &opens, &gate);
         let hand_over = HandOver::new(

@@ -146,7 +146,7 @@ fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: boo
 
 fn choose_loops(store: &Store, settings: &MountSettings, wanted: Option<usize>) -> Loops {
     let copies = match settings.passthrough {
-        Passthrough::Auto => !passthrough::will_work(store),
+        Passthrough::Auto => !passthrough::will_work(store.path(), store.disk(), store.writer()),
         mode => mode == Passthrough::Off,
     };
     Loops::new(wanted, std::thread::available_parallelism().map_or(1, usize::from), copies)

@@ -57,15 +57,17 @@ impl DirectoryEditor {
         let (owner, names) = (self.access.new_owner(who, at.dir, mode)?, [&at]);
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
-        self.store.namespace().give_way(at.dir, &at.name)?;
+        self.namespace.give_way(at.dir, &at.name)?;
         self.view.refuse_taken(&at)?;
         let id = match what {
             NewEntry::Directory => self.access.make_dir(&owner, who.tid, &at)?,
-            NewEntry::Symlink(target) => self.store.namespace().make_symlink(at.dir, &at.name, target, owner.owner)?,
+            NewEntry::Symlink(target) => {
+                self.namespace.make_symlink(at.dir, &at.name, target, owner.owner)?
+            }
             NewEntry::Node => {
                 let mut staged =
-                    owner.stage(|owner| self.store.writer().stage(at.dir, &at.name, RecordKind::File, owner))?;
-                self.store.writer().publish(&mut staged, false).map(|_| staged.node())?
+                    owner.stage(|owner| self.writer.stage(at.dir, &at.name, RecordKind::File, owner))?;
+                self.writer.publish(&mut staged, false).map(|_| staged.node())?
             }
         };
         self.cache.listing_changed(at.dir);
@@ -96,13 +98,13 @@ impl DirectoryEditor {
         let _name = self.lock_names(&names, None);
         let written = self.writes.at(at.dir, &*at.name);
         // `by-key` has the mode of the tenant's directory, and the kernel has seen no other.
-        let is_unchecked = by_key && !self.store.records().is_tenant_dir(self.store.tree().governing(at.dir));
+        let is_unchecked = by_key && !self.records.is_tenant_dir(self.tree.governing(at.dir));
         // The key first, since nothing has happened yet when it is refused.
-        if let Some(id) = self.store.records().child(at.dir, &at.name) {
+        if let Some(id) = self.records.child(at.dir, &at.name) {
             if is_unchecked {
                 self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
-            self.store.namespace().unlink(at.dir, &at.name)?;
+            self.namespace.unlink(at.dir, &at.name)?;
             if by_key {
                 // The kernel may remember the key's path.
                 self.cache.forget_entry(at.dir, at.name.clone(), id);
@@ -122,18 +124,18 @@ impl DirectoryEditor {
     pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
         let at = self.access.named_by_path(name)?;
         self.inodes.adopt_name(at.dir, &at.name);
-        let id = self.store.records().child(at.dir, &at.name);
+        let id = self.records.child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {
             let process = self.opens.processes.of(who);
             writing.state(|write| process.is_among(&write.hidden_from))
         };
-        let is_empty = |dir: &NodeId| self.store.tree().list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
+        let is_empty = |dir: &NodeId| self.tree.list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
         let written = id.filter(is_empty).map(|dir| self.writes.at(dir, None)).unwrap_or_default();
         if written.iter().all(is_hidden) {
             written.iter().for_each(|writing| self.publisher.discard(writing));
         }
         self.refuse_unfinished(id)?;
-        self.store.namespace().remove_dir(at.dir, &at.name)?;
+        self.namespace.remove_dir(at.dir, &at.name)?;
         self.inodes.note_gone(id.as_slice());
         self.cache.drop_notes(id.as_slice());
         self.cache.listing_changed(at.dir);
@@ -144,7 +146,7 @@ impl DirectoryEditor {
     pub(super) fn refuse_unfinished(&self, dir: Option<NodeId>) -> Result<()> {
         // What was published is an entry, or was one, though its close may not have ended yet.
         if dir.is_some_and(|dir| {
-            self.writes.at(dir, None).iter().any(|writing| self.store.tree().is_pending(writing.node))
+            self.writes.at(dir, None).iter().any(|writing| self.tree.is_pending(writing.node))
         }) {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }

@@ -30,7 +30,7 @@ impl DirectoryEditor {
             // A link into another directory stands for a copy, which programs make on EXDEV. Within one directory they expect no
             // EXDEV, and fall back on EPERM (docs/clients.md names them).
             return reply.error(match (self.inodes.node(ino), self.inodes.node(new.parent)) {
-                (Ok(id), Ok(dir)) if !self.store.tree().stands_in(id, dir) => fuser::Errno::EXDEV,
+                (Ok(id), Ok(dir)) if !self.tree.stands_in(id, dir) => fuser::Errno::EXDEV,
                 _ => fuser::Errno::EPERM,
             });
         };
@@ -52,7 +52,7 @@ impl DirectoryEditor {
         let _open = self.publisher.open_ref(writing.node, None).map_err(|_| gone())?;
         let names = [to];
         let _name = self.writes.lock(&names, Some(writing.node));
-        self.store.namespace().give_way(to.dir, &to.name)?;
+        self.namespace.give_way(to.dir, &to.name)?;
         self.view.refuse_taken(to)?;
         if writing.step(Event::LinkBegun(to.clone())) == Action::Refuse {
             return Err(gone());
@@ -71,10 +71,10 @@ impl DirectoryEditor {
 
     fn publish_as(&self, who: Caller, writing: &PendingWrite, to: &EntryName) -> Result<()> {
         let client = self.opens.processes.opener(who);
-        self.store.writer().name(&mut writing.staged.lock(), to.dir, &to.name, client)?;
+        self.writer.name(&mut writing.staged.lock(), to.dir, &to.name, client)?;
         // The caller tells the kernel of the entry.
         if let Err(e) = self.publisher.publish(writing, true) {
-            self.store.writer().unname(&writing.staged.lock());
+            self.writer.unname(&writing.staged.lock());
             // Only the sync has failed, and the kernel takes the name for free.
             let stale = writing.integrity.is_published().then(|| to.clone());
             self.cache.after_forgetting(stale, || ());

@@ -61,8 +61,9 @@ impl DirectoryEditor {
             let (mut errors, links) = (call.errors.lock(), &call.batch.links);
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
-            let has_value =
-                |name| editor.store.records().child(call.dir, name).is_some_and(|id| !editor.store.records().is_directory(id));
+            let has_value = |name| {
+                editor.records.child(call.dir, name).is_some_and(|id| !editor.records.is_directory(id))
+            };
             let names = links.iter().zip(errors.iter());
             let names = names
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
@@ -122,7 +123,7 @@ impl DirectoryEditor {
         writing.await_write();
         // A link that has begun needs no help.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
-        self.store.writer().prepare_to_link(&mut staged, call.dir, &link.name)
+        self.writer.prepare_to_link(&mut staged, call.dir, &link.name)
     }
 
     fn link_one(&self, call: &Linking, link: &Link) -> Result<()> {
@@ -137,7 +138,7 @@ impl DirectoryEditor {
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
             return Err(not_own());
         }
-        self.store.tree().require_epoch(&writing.home, call.batch.epoch)?;
+        self.tree.require_epoch(&writing.home, call.batch.epoch)?;
         if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
         }

@@ -18,7 +18,10 @@ use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::store::Store;
+use crate::store::namespace::Namespace;
+use crate::store::records::Records;
+use crate::store::tree::KeyTree;
+use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 
 /// Serves the requests that change names, except CREATE.
@@ -32,7 +35,10 @@ pub(super) struct DirectoryEditor {
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    namespace: Arc<Namespace>,
+    writer: Arc<ValueWriter>,
+    tree: Arc<KeyTree>,
+    records: Arc<Records>,
 }
 
 impl Scheduled for DirectoryEditor {
@@ -43,8 +49,9 @@ impl Scheduled for DirectoryEditor {
 
 impl DirectoryEditor {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
@@ -65,7 +72,10 @@ impl DirectoryEditor {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            namespace: Arc::clone(store.namespace()),
+            writer: Arc::clone(store.writer()),
+            tree: Arc::clone(store.tree()),
+            records: Arc::clone(store.records()),
         })
     }
 }

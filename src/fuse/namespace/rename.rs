@@ -105,7 +105,7 @@ impl DirectoryEditor {
 
     fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {
         let (Move { from, to, how }, names) = (change, [change.from, change.to]);
-        self.store.namespace().give_way(to.dir, &to.name)?;
+        self.namespace.give_way(to.dir, &to.name)?;
         // Also one that a removal has cancelled, whose writer is to get ESTALE.
         let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
         let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));
@@ -114,7 +114,7 @@ impl DirectoryEditor {
         }
         let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
         let (mut source, target) =
-            (self.store.records().child(from.dir, &from.name), self.store.records().child(to.dir, &to.name));
+            (self.records.child(from.dir, &from.name), self.records.child(to.dir, &to.name));
         if source.is_some() {
             // A removal has taken the caller's closed temporary file, so the name belongs to the newer value.
             own.take_if(|own| {
@@ -125,7 +125,7 @@ impl DirectoryEditor {
             self.refuse_unfinished(target)?;
             self.access.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
         }
-        let is_directory = source.is_some_and(|id| self.store.records().is_directory(id));
+        let is_directory = source.is_some_and(|id| self.records.is_directory(id));
         if how == RenameHow::NoReplace {
             self.view.refuse_taken(to)?;
         } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
@@ -139,7 +139,7 @@ impl DirectoryEditor {
             // The kernel is about to move the old inode's entry.
             self.cache.after_forgetting(self.publisher.publish(&overwrite, true)?, || ());
             source.inspect(|old| self.cache.forget_attributes(*old));
-            source = self.store.records().child(from.dir, &from.name);
+            source = self.records.child(from.dir, &from.name);
         }
         let Some(id) = source else {
             return self.rename_staged(who, &own.ok_or_else(Error::no_key)?, change);
@@ -172,14 +172,14 @@ impl DirectoryEditor {
             return writing.visibility(who) == Visibility::Readable;
         };
         let is_lock_file = writing.is_empty()
-            && self.store.tree().attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));
+            && self.tree.attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));
         let who = writing.relation(who);
         how != RenameHow::Exchange && writing.state(|write| rules::rename_publishes(write, who, is_lock_file))
     }
 
     fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {
         let opener = self.opens.processes.opener(who);
-        let renamed = self.store.namespace().rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
+        let renamed = self.namespace.rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // A file that must be copied may only seem open: its last close does not hold close(2) up.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }
@@ -200,18 +200,18 @@ impl DirectoryEditor {
             // The request runs again, and must find the value under its old name.
             Err(e) => {
                 self.retarget(writing, change.from)?;
-                if self.store.records().child(change.to.dir, &change.to.name) != Some(writing.node) {
+                if self.records.child(change.to.dir, &change.to.name) != Some(writing.node) {
                     return Err(e);
                 }
             }
         }
-        if self.store.records().child(change.from.dir, &change.from.name) == Some(writing.node) {
+        if self.records.child(change.from.dir, &change.from.name) == Some(writing.node) {
             // Another thread's close published it under its old name meanwhile.
             self.rename_key(who, change)?;
         }
         // No key was renamed, so the store has not moved the name's other writers.
         for other in self.writes.at(change.from.dir, &*change.from.name) {
-            self.store.writer().retarget(&other.staged.lock(), change.to.dir, &change.to.name)?;
+            self.writer.retarget(&other.staged.lock(), change.to.dir, &change.to.name)?;
         }
         self.note_moved_writes(change);
         self.note_moved_puts(change);
@@ -228,7 +228,7 @@ impl DirectoryEditor {
     }
 
     fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
-        self.store.writer().retarget(&writing.staged.lock(), to.dir, &to.name)?;
+        self.writer.retarget(&writing.staged.lock(), to.dir, &to.name)?;
         writing.step(Event::Renamed(to.clone()));
         Ok(())
     }

@@ -34,21 +34,21 @@ impl NodeView {
         }
         // The end of a removal may bring directories back. Asked first, since the fence may open at any moment.
         let may_change = self.cache.is_being_removed(id);
-        if let Some(attr) = self.store.tree().attr(id)? {
+        if let Some(attr) = self.tree.attr(id)? {
             let ttl = if may_change { NO_CACHE } else { self.cache_ttl(id) };
             return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl });
         }
         let lost = match (self.opens.node(id), self.retries.found(who, id)) {
             // The kernel asks while a process works in it, and would answer ESTALE with no look-up of it.
-            _ if self.store.records().is_directory(id) => {
+            _ if self.records.is_directory(id) => {
                 return Err(Error::new(Kind::NotFound, "no such directory any more"));
             }
             // It was opened just before it lost its key. Another value's length would cut or pad that reader's page cache.
             (Some(open), _) => return self.open_attr(&open),
             (None, Some(held)) => NodeAttr { kind: held.kind, attr: os::stat(&*held.file)?, links: 1 },
             (None, None) => {
-                let successor = self.store.tree().successor(id).ok_or_else(Error::lost_key)?;
-                self.store.tree().attr(successor)?.ok_or_else(Error::raced)?
+                let successor = self.tree.successor(id).ok_or_else(Error::lost_key)?;
+                self.tree.attr(successor)?.ok_or_else(Error::raced)?
             }
         };
         Ok(TimedAttr::uncached(self.file_attr(id, &lost)))
@@ -58,7 +58,7 @@ impl NodeView {
     /// a staged value counts.
     fn overwrite_through(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
         self.writes.overwrites(open.node, Write::shares_inode).into_iter().rfind(|writing| {
-            let (process, is_named) = (self.opens.processes.of(who), self.store.tree().is_named(open.node));
+            let (process, is_named) = (self.opens.processes.of(who), self.tree.is_named(open.node));
             writing.state(|write| {
                 let is_writer = write.is_opener(process) || process.is_among(&write.heirs);
                 is_writer && (write.is_staged() || write.is_open() && !is_named)
@@ -93,7 +93,7 @@ impl NodeView {
 
     /// The same for a caller that needs only the length, and so waits for no write.
     pub(crate) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
-        let attr = self.value_attr(id, writing.file.measure()?, self.store.tree().is_named(writing.node));
+        let attr = self.value_attr(id, writing.file.measure()?, self.tree.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
     }
 
@@ -107,7 +107,7 @@ impl NodeView {
         let is_overwritten =
             !self.writes.overwrites(open.node, |w| w.is_staged() || w.shares_inode()).is_empty();
         let ttl = if open.is_written() || is_overwritten { NO_CACHE } else { self.cache_ttl(open.node) };
-        Ok(TimedAttr { attr: self.value_attr(open.node, attr, self.store.tree().is_named(open.node)), ttl })
+        Ok(TimedAttr { attr: self.value_attr(open.node, attr, self.tree.is_named(open.node)), ttl })
     }
 
     pub(crate) fn value_attr(&self, id: NodeId, attr: os::Attr, is_named: bool) -> FileAttr {
@@ -125,7 +125,7 @@ impl NodeView {
             return NO_CACHE;
         }
         let longest = longest_ttl(Feature::Invalidation);
-        self.store.lifetimes().time_left(id).map_or(longest, |left| left.saturating_sub(CLOCK_TICK).min(longest))
+        self.lifetimes.time_left(id).map_or(longest, |left| left.saturating_sub(CLOCK_TICK).min(longest))
     }
 
     pub(crate) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {
@@ -162,9 +162,9 @@ impl NodeView {
     /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
     pub(crate) fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.store.records().is_attached(open.node)
-            && self.store.tree().is_named(open.node)
-            && let Some(value) = self.store.reader().open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
+            && !self.records.is_attached(open.node)
+            && self.tree.is_named(open.node)
+            && let Some(value) = self.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {
             open.moved.get_or_init(|| Arc::new(value.file));
         }

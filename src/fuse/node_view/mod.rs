@@ -8,7 +8,7 @@ pub(super) mod subject;
 
 use std::sync::Arc;
 
-use crate::config::MountSettings;
+use crate::config::{MountSettings, StoreSettings};
 use crate::fuse::inodes::Inodes;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::locked_dirs::LockedDirs;
@@ -16,7 +16,12 @@ use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::open_files::pending_write::Writes;
 use crate::fuse::open_files::retried_lookups::Retries;
 use crate::fuse::open_files::table::OpenFileTable;
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::reporting::Reporter;
+use crate::store::tree::KeyTree;
 
 /// Joins what the store, the open files and the staged writes know of a node.
 pub(super) struct NodeView {
@@ -29,13 +34,20 @@ pub(super) struct NodeView {
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
     settings: Arc<MountSettings>,
-    store: Arc<Store>,
+    reporter: Arc<Reporter>,
+    attributes: Arc<AttributeWriter>,
+    reader: Arc<ValueReader>,
+    tree: Arc<KeyTree>,
+    lifetimes: Arc<Lifetimes>,
+    records: Arc<Records>,
+    store_settings: Arc<StoreSettings>,
 }
 
 impl NodeView {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         settings: &Arc<MountSettings>,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
@@ -55,7 +67,13 @@ impl NodeView {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            store: Arc::clone(store),
+            reporter: Arc::clone(store.reporter()),
+            attributes: Arc::clone(store.attributes()),
+            reader: Arc::clone(store.reader()),
+            tree: Arc::clone(store.tree()),
+            lifetimes: Arc::clone(store.lifetimes()),
+            records: Arc::clone(store.records()),
+            store_settings: Arc::clone(store.shared_settings()),
         })
     }
 }

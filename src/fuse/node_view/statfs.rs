@@ -20,12 +20,12 @@ impl NodeView {
         const BLOCK: u64 = 4096;
         let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
         let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
-            self.store.reporter().space_report(node, self.settings.tenant.is_some());
+            self.reporter.space_report(node, self.settings.tenant.is_some());
         let blocks = quota_bytes / BLOCK;
         let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
-        let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
+        let most_keys = self.store_settings.quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
         let available = free.min(available_bytes / BLOCK);
-        let longest = self.store.tree().longest_name(node).min(longest_fuse_name());
+        let longest = self.tree.longest_name(node).min(longest_fuse_name());
         let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
         reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }

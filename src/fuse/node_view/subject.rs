@@ -65,13 +65,13 @@ impl Subject {
 impl NodeView {
     /// Where a node stands, or stood when it lost its name.
     pub(crate) fn last_name(&self, id: NodeId) -> Option<EntryName> {
-        self.store.records().last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
+        self.records.last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
     /// The staged value that the caller means by an inode.
     pub(crate) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         // A close notes its publication late. By then the value has its key, and may be overwritten already.
-        let is_linked = |w: &PendingWrite| w.integrity.is_published() && !self.store.tree().is_pending(w.node);
+        let is_linked = |w: &PendingWrite| w.integrity.is_published() && !self.tree.is_pending(w.node);
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
         let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(is_own);
         let by_inode = || self.opens.node(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
@@ -82,7 +82,7 @@ impl NodeView {
 
     pub(crate) fn subject(&self, who: Caller, id: NodeId) -> Subject {
         let unlinked = || match self.opens.node(id) {
-            _ if self.store.tree().is_named(id) => None,
+            _ if self.tree.is_named(id) => None,
             // An attached file is not this mount's to change, not even without its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.ignoring_data())),
             None => self.retries.found(who, id).map(|held| held.file),
@@ -98,21 +98,21 @@ impl NodeView {
         let subject = self.subject(who, id);
         match (&subject, self.opens.node(id)) {
             (Subject::Staged(writing), _) => writing.admitted().map(|()| subject),
-            (_, Some(open)) if !self.store.tree().is_named(id) => open.admitted().map(|()| subject),
+            (_, Some(open)) if !self.tree.is_named(id) => open.admitted().map(|()| subject),
             _ => Ok(subject),
         }
     }
 
     /// The node that stands for an inode's key, where that was overwritten.
     pub(crate) fn key_of(&self, who: Caller, id: NodeId) -> NodeId {
-        self.store.tree().overwritten_by(id).filter(|_| self.unpublished(who, id).is_none()).unwrap_or(id)
+        self.tree.overwritten_by(id).filter(|_| self.unpublished(who, id).is_none()).unwrap_or(id)
     }
 
     /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
     pub(crate) fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let key = self.key_of(who, id);
         match self.subject(who, key).file() {
-            None if !self.store.records().is_implied(key) => match self.store.attributes().attribute_file(key) {
+            None if !self.records.is_implied(key) => match self.attributes.attribute_file(key) {
                 Err(_) if self.key_of(who, id) != key => Err(Error::raced()),
                 file => Ok(file?.map(Arc::new)),
             },
@@ -124,7 +124,7 @@ impl NodeView {
     pub(crate) fn written_for(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
             () if id == self.inodes.top() || !self.writes.has_staged() => None,
-            () if self.store.tree().is_named(id) => self.last_name(id),
+            () if self.tree.is_named(id) => self.last_name(id),
             () => self.writes.overwrites(id, Write::is_staged).first().map(|writing| writing.place()),
         };
         at.map(|at| self.writes.at(at.dir, &*at.name)).unwrap_or_default()
@@ -139,8 +139,8 @@ impl NodeView {
 
     /// Whether a request failed since its inode, no directory, has lost its key.
     pub(crate) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost = || !self.store.tree().is_named(id) || self.store.lifetimes().has_expired(id);
-        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.records().is_directory(id)
+        let is_lost = || !self.tree.is_named(id) || self.lifetimes.has_expired(id);
+        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.records.is_directory(id)
     }
 
     /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
@@ -151,7 +151,7 @@ impl NodeView {
 
     /// Fails with EEXIST if a key has the name, or anything is `written` under it.
     pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
-        if !written.is_empty() || self.store.records().child(at.dir, &at.name).is_some() {
+        if !written.is_empty() || self.records.child(at.dir, &at.name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())

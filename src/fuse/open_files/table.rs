@@ -10,27 +10,29 @@ use std::sync::{Arc, OnceLock};
 use fuser::FileHandle;
 use hashbrown::HashMap;
 
-use super::activity::Activity;
-use super::batch::{Member, UnreadFiles};
-use super::mapped_pages::{MappedPages, Tracked};
-use super::parts::{Parts, Stream};
-use super::pending_write::PendingWrite;
-use super::progress::Progress;
-use super::value_file::ValueFile;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
+use crate::fuse::open_files::activity::Activity;
+use crate::fuse::open_files::batch::{Member, UnreadFiles};
+use crate::fuse::open_files::mapped_pages::{MappedPages, Tracked};
+use crate::fuse::open_files::parts::{Parts, Stream};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::progress::Progress;
+use crate::fuse::open_files::value_file::ValueFile;
 use crate::fuse::takeover::backings::Backing;
 use crate::fuse::writes::state::LastClose;
 use crate::key::Tenant;
 use crate::os::descriptor_shares::{Client, Clients};
 use crate::os::{self, process};
+use crate::store::NodeId;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::open_writes::StagedState;
+use crate::store::records::Records;
+use crate::store::survivors::Survivors;
 use crate::store::survivors::descriptors::OpenFile;
-use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 
 /// An inode that is open.
@@ -358,15 +360,20 @@ impl OpenFileTable {
     }
 
     /// Allocated bytes of what is open and has lost its name, of one tenant or of all: the disk has them back at the last close.
-    pub(crate) fn unlinked_bytes(&self, store: &Store, tenant: Option<&Tenant>) -> u64 {
-        let (handles, survivors) = (self.handles(), store.survivors().files_of(tenant));
+    pub(crate) fn unlinked_bytes(
+        &self,
+        survivors: &Survivors,
+        records: &Records,
+        tenant: Option<&Tenant>,
+    ) -> u64 {
+        let handles = self.handles();
+        let survivors = survivors.files_of(tenant);
         let mut files: HashMap<_, _> = survivors.iter().map(|(id, file)| (*id, file)).collect();
         for handle in handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.home.tenant == *tenant)) {
             files.insert(handle.open.node, handle.open.file.ignoring_data());
             files.extend(handle.writing.as_ref().map(|writing| (writing.node, writing.file.ignoring_data())));
         }
-        files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>()
-            + store.records().lent_bytes(tenant)
+        files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>() + records.lent_bytes(tenant)
     }
 
     /// The nodes that are open.

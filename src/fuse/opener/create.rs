@@ -48,7 +48,7 @@ impl FileOpener {
         named: &NamedEntry,
         mode: NewMode,
     ) -> Result<OpenedFile> {
-        let child = || self.store.records().child(named.at.dir, &named.at.name);
+        let child = || self.records.child(named.at.dir, &named.at.name);
         let found = child();
         match self.try_create(op, named, mode) {
             Ok(opened) => {
@@ -69,7 +69,7 @@ impl FileOpener {
     fn try_create(&self, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
         let (Opening { who, flags, .. }, at, names) = (op, &named.at, [&named.at]);
         let _name = self.writes.lock(&names, None);
-        self.store.namespace().give_way(at.dir, &at.name)?;
+        self.namespace.give_way(at.dir, &at.name)?;
         // Also what replaces a key that was evicted.
         let mut written = self.writes.at(at.dir, &*at.name);
         if flags.has(libc::O_EXCL) {
@@ -94,7 +94,7 @@ impl FileOpener {
             return self.lookups.with_lookup(open.node, || self.join_staged(op, &open));
         }
         // Only now: what could not be joined may have been published this very moment.
-        if let Some(id) = self.store.records().child(at.dir, &at.name) {
+        if let Some(id) = self.records.child(at.dir, &at.name) {
             self.value(id)?.map_or(Ok(()), |value| self.access.may_use(who, id, &value.file, flags))?;
             return self.open_entry(op, id);
         }
@@ -112,8 +112,8 @@ impl FileOpener {
             None => {
                 let mut staged =
                     self.access.new_owner(who, at.dir, mode)?.stage(|owner| match is_temporary {
-                        true => self.store.writer().stage_temporary(at.dir, &at.name, owner),
-                        false => self.store.writer().stage(at.dir, &at.name, RecordKind::File, owner),
+                        true => self.writer.stage_temporary(at.dir, &at.name, owner),
+                        false => self.writer.stage(at.dir, &at.name, RecordKind::File, owner),
                     })?;
                 self.opens.spare_descriptors(who, staged.file())?;
                 staged.opener = self.opens.processes.opener(who);
@@ -123,10 +123,10 @@ impl FileOpener {
                 staged
             }
         };
-        self.store.tree().note_create(at.dir);
+        self.tree.note_create(at.dir);
         if !flags.writes() {
             // Nothing can be written through it: the value is empty, and whole.
-            self.store.writer().publish(&mut staged, false)?;
+            self.writer.publish(&mut staged, false)?;
             self.cache.listing_changed(at.dir);
             self.entry_appeared(named);
             return self.open_entry(Opening { flags: flags.without_truncation(), ..op }, staged.node());
@@ -136,7 +136,7 @@ impl FileOpener {
         if is_temporary {
             writing.step(Event::Temporary);
             // The entry moves to the key with its timeout, which must not outlast a time to live.
-            opened.ttl = if self.store.tree().has_expiry() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
+            opened.ttl = if self.tree.has_expiry() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
         }
         self.writes.list(writing.node);
         self.publisher.note_put_created(at, flags);

@@ -114,7 +114,7 @@ impl FileOpener {
     }
 
     fn new_inode(&self, node: NodeId, home: Arc<TenantEpoch>, file: ValueFile) -> OpenInode {
-        let _kept_open = self.store.tree().keep_open(node);
+        let _kept_open = self.tree.keep_open(node);
         let (span, moved, backing, writing, uses) = Default::default();
         OpenInode { node, _kept_open, home, file, span, moved, backing, writing, uses }
     }
@@ -129,7 +129,7 @@ impl FileOpener {
         may_pass: bool,
     ) -> Result<OpenRef<'_>> {
         self.publisher.open_ref(id, None).or_else(|_| {
-            let inode = self.new_inode(id, self.store.records().tenant_epoch_of(id)?, Arc::clone(file).into());
+            let inode = self.new_inode(id, self.records.tenant_epoch_of(id)?, Arc::clone(file).into());
             let backing = if may_pass && span.is_none() { self.back(op, file) } else { None };
             self.publisher.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
         })
@@ -162,7 +162,7 @@ impl FileOpener {
         let id = writing.node;
         let file = writing.file.awaited();
         let attr = self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
-        let backing = if self.store.reader().keeps_checksums() { None } else { self.back(op, file) };
+        let backing = if self.reader.keeps_checksums() { None } else { self.back(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
@@ -234,7 +234,7 @@ impl FileOpener {
         let open = &handle.open;
         // The kernel's cache does not see what passes it by at other times.
         let is_passed_by =
-            || self.opens.is_passthrough() && open.span.is_none() || !self.store.tree().is_named(open.node);
+            || self.opens.is_passthrough() && open.span.is_none() || !self.tree.is_named(open.node);
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
@@ -260,7 +260,7 @@ impl FileOpener {
             // A sync publishes, and is noted in the record.
             || flags.has(libc::O_DSYNC)
             // Each write must be refused in time.
-            || self.store.capacity().needs_grant(open.node)
+            || self.capacity.needs_grant(open.node)
     }
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
@@ -272,7 +272,7 @@ impl FileOpener {
         // Its writer may still be on the inode that it has replaced.
         let is_written = || open.is_written() || self.writes.is_open(open.node);
         // An inode without a key may have been told the length of its successor.
-        let may_mislead = || is_written() && !writes_cached || !self.store.tree().is_named(open.node);
+        let may_mislead = || is_written() && !writes_cached || !self.tree.is_named(open.node);
         self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
     }
 }

@@ -33,7 +33,17 @@ use crate::fuse::takeover::backings::Backings;
 use crate::fuse::takeover::gate::Gate;
 use crate::fuse::tickets::RetryTickets;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::editing::ValueEditor;
+use crate::store::hits::HitCounter;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::namespace::Namespace;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::space::Capacity;
+use crate::store::survivors::Survivors;
+use crate::store::tree::KeyTree;
+use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 
 /// Serves OPEN, CREATE and TMPFILE.
@@ -62,14 +72,24 @@ pub(super) struct FileOpener {
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    namespace: Arc<Namespace>,
+    writer: Arc<ValueWriter>,
+    survivors: Arc<Survivors>,
+    editor: Arc<ValueEditor>,
+    attributes: Arc<AttributeWriter>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    tree: Arc<KeyTree>,
+    capacity: Arc<Capacity>,
+    lifetimes: Arc<Lifetimes>,
+    records: Arc<Records>,
 }
 
 tables!(FileOpener {
     backings
 } except {
     attribute_editor, virtual_files, closer, scheduler, tickets, publisher, access, view, lookups, retries,
-    gate, writes, opens, workers, cache, inodes, store
+    gate, writes, opens, workers, cache, inodes, namespace, writer, survivors, editor, attributes, reader, hits, tree, capacity, lifetimes, records
 });
 
 impl Scheduled for FileOpener {
@@ -80,8 +100,9 @@ impl Scheduled for FileOpener {
 
 impl FileOpener {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
@@ -120,7 +141,17 @@ impl FileOpener {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            namespace: Arc::clone(store.namespace()),
+            writer: Arc::clone(store.writer()),
+            survivors: Arc::clone(store.survivors()),
+            editor: Arc::clone(store.editor()),
+            attributes: Arc::clone(store.attributes()),
+            reader: Arc::clone(store.reader()),
+            hits: Arc::clone(store.hits()),
+            tree: Arc::clone(store.tree()),
+            capacity: Arc::clone(store.capacity()),
+            lifetimes: Arc::clone(store.lifetimes()),
+            records: Arc::clone(store.records()),
         })
     }
 

@@ -69,10 +69,12 @@ impl FileOpener {
             return self.retry_after(overwrites, who, id, reply);
         }
         let on = match () {
-            () if self.store.reader().prepares_first(id, changes) => RunOn::Pool,
+            () if self.reader.prepares_first(id, changes) => RunOn::Pool,
             () if !changes => RunOn::LoopIfCached,
             // A retried overwrite may wait for readers.
-            () if flags.truncates() && who.arrival == Arrival::Found || self.store.reader().is_cold(id) => RunOn::Pool,
+            () if flags.truncates() && who.arrival == Arrival::Found || self.reader.is_cold(id) => {
+                RunOn::Pool
+            }
             () => RunOn::Loop,
         };
         let work = if changes { Work::Change } else { Work::Lookup };
@@ -93,11 +95,11 @@ impl FileOpener {
         let (who, only_reads) = (op.who, !op.flags.writes());
         let held = self.retries.held(who, id).filter(|_| only_reads);
         let seen = held.as_ref().and_then(|held| held.staged);
-        if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.store.tree().is_named(id) {
+        if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.tree.is_named(id) {
             return miss("the value was still being written");
         }
         let has_no_key =
-            || self.view.last_name(id).is_some_and(|at| self.store.records().child(at.dir, &at.name).is_none());
+            || self.view.last_name(id).is_some_and(|at| self.records.child(at.dir, &at.name).is_none());
         let writes_by_path = !only_reads && who.arrival != Arrival::ByDescriptor;
         match self.open_node(op, id) {
             Ok(opened) => self.truncate_for_reader(op, opened),
@@ -163,8 +165,10 @@ impl FileOpener {
             }
             (_, Some(Written::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
             // From its publication on it is a value like any other, though its close may not have ended yet.
-            (Some(open), ..) if self.store.tree().is_pending(id) && !has_own() => return self.open_staged(op, open),
-            _ if self.store.lifetimes().has_expired(id) && self.retries.found(who, id).is_none() => {
+            (Some(open), ..) if self.tree.is_pending(id) && !has_own() => {
+                return self.open_staged(op, open);
+            }
+            _ if self.lifetimes.has_expired(id) && self.retries.found(who, id).is_none() => {
                 return Err(Error::lost_key());
             }
             _ if !flags.writes() => return self.open_to_read(op, id),
@@ -217,7 +221,7 @@ impl FileOpener {
         }
         let is_written =
             || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
-        (op.flags.truncates() && self.store.tree().is_named(open.node) && is_written()).then_some(Written::InPlace)
+        (op.flags.truncates() && self.tree.is_named(open.node) && is_written()).then_some(Written::InPlace)
     }
 
     /// One more open of a value that is written through the inode of the old one.
@@ -265,7 +269,8 @@ impl FileOpener {
         // It may be published by now, and is emptied all the same.
         writing.join(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
-            let emptied = self.store.capacity().resize(writing.node, writing.file.awaited(), 0, || writing.truncate(0));
+            let emptied =
+                self.capacity.resize(writing.node, writing.file.awaited(), 0, || writing.truncate(0));
             emptied.unwrap_or_else(|e| writing.integrity.fail(&e));
             self.view.changed_behind(writing);
         }
@@ -293,11 +298,7 @@ impl FileOpener {
         let (writing, open) =
             (open.writing.clone().ok_or_else(Error::raced)?, self.publisher.enter_again(open)?);
         if op.flags.reads() {
-            self.store.survivors().note_readable(
-                writing.node,
-                &writing.integrity,
-                writing.file.ignoring_data(),
-            );
+            self.survivors.note_readable(writing.node, &writing.integrity, writing.file.ignoring_data());
         }
         if !op.flags.writes() {
             return self.open_existing(op, open, Access::Read);
@@ -312,10 +313,10 @@ impl FileOpener {
     fn open_to_read(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let (who, opener) = (op.who, self.opens.processes.opener(op.who));
         if let Ok(open) = self.publisher.open_ref(id, None) {
-            if self.store.tree().is_named(id) {
-                self.store.hits().touch(id, opener);
+            if self.tree.is_named(id) {
+                self.hits.touch(id, opener);
                 let opened = self.open_existing(op, open, Access::Read)?;
-                self.store.hits().count_read_bytes(id, opened.attr.size);
+                self.hits.count_read_bytes(id, opened.attr.size);
                 return Ok(opened);
             }
             // After a last close, or an unlink in `by-key`, a path may still lead here.
@@ -324,7 +325,7 @@ impl FileOpener {
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
             return self.open_existing(op, open, Access::Read);
         }
-        let (file, span) = match (self.store.reader().open_value(id, opener)?, self.retries.found(who, id)) {
+        let (file, span) = match (self.reader.open_value(id, opener)?, self.retries.found(who, id)) {
             (Some(value), _) => (Arc::new(value.file), value.span),
             (None, Some(held)) => (held.file, None),
             (None, None) if !rules::reads_successor(who.arrival) => return Err(Error::lost_key()),
@@ -339,7 +340,7 @@ impl FileOpener {
         let open = (who.arrival == Arrival::ByDescriptor).then(|| self.opens.node(id))??;
         let is_usable = open.span.is_none()
             && open.admitted().is_ok()
-            && (!self.store.tree().is_named(id) || self.store.tree().is_pending(id));
+            && (!self.tree.is_named(id) || self.tree.is_pending(id));
         is_usable.then(|| Arc::clone(open.file.awaited()))
     }
 
@@ -347,13 +348,13 @@ impl FileOpener {
     /// through a descriptor.
     fn open_edited(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let (who, reads) = (op.who, op.flags.is_read_write() && !op.flags.truncates());
-        let file = match self.store.editor().begin_edit_by(id, self.opens.processes.opener(who), reads)? {
+        let file = match self.editor.begin_edit_by(id, self.opens.processes.opener(who), reads)? {
             Some((file, _)) => file,
             None => {
                 let held = self.retries.found(who, id).map(|held| held.file);
                 let unlinked = held.or_else(|| self.unpublished_file(who, id));
                 let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::lost_key)?)?);
-                self.store.editor().begin_nameless_edit(id, &file)?;
+                self.editor.begin_nameless_edit(id, &file)?;
                 file
             }
         };
@@ -363,16 +364,16 @@ impl FileOpener {
                 os::truncate(&*file, 0)?;
             }
             // Its holes may be filled through a mapping, unseen.
-            self.store.capacity().grant(id, &file, 0)?;
+            self.capacity.grant(id, &file, 0)?;
             set_id::drop_from(who, &file)?;
             self.opens.spare_descriptors(who, &file)?;
-            let open = self.enter(op, id, &file, None, !self.store.reader().keeps_checksums())?;
-            if open.backing.is_some() && self.store.reader().keeps_checksums() {
+            let open = self.enter(op, id, &file, None, !self.reader.keeps_checksums())?;
+            if open.backing.is_some() && self.reader.keeps_checksums() {
                 // The kernel lets the file be mapped, and does not say for how long: also after the last close.
-                self.store.reader().note_unseen(id);
+                self.reader.note_unseen(id);
             }
             self.open_existing(op, open, Access::Edit(Arc::clone(&file)))
         };
-        open().or_else(|e| self.store.editor().end_edit(id, &file).and(Err(e)))
+        open().or_else(|e| self.editor.end_edit(id, &file).and(Err(e)))
     }
 }

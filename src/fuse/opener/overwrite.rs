@@ -118,14 +118,14 @@ impl Value {
 impl FileOpener {
     /// Opens the value of a node, unless that has lost its key.
     pub(super) fn value(&self, node: NodeId) -> Result<Option<Value>> {
-        let value = self.store.reader().open_without_hit(node, None)?;
+        let value = self.reader.open_without_hit(node, None)?;
         Ok(value.map(|value| Value { node, file: Arc::new(value.file), attr: value.attr, span: value.span }))
     }
 
     /// The value that stands where an inode lost its key.
     pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<Value> {
         let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
-        let next = self.value(self.store.tree().successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
+        let next = self.value(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
         if rules::reads_successor(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
             self.access.may_use(op.who, next.node, &next.file, op.flags)?;
@@ -191,7 +191,7 @@ impl FileOpener {
         op.who.arrival == Arrival::First
             && !op.is_create()
             && self.view.written_for(old.node).iter().any(shares)
-            && !self.store.tree().is_pending(old.node)
+            && !self.tree.is_pending(old.node)
     }
 
     /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
@@ -251,7 +251,7 @@ impl FileOpener {
             self.cache.note_replaced(made.node);
         }
         // Once it is published it may have readers, whose cache the kernel would empty.
-        if self.store.tree().is_pending(made.node) {
+        if self.tree.is_pending(made.node) {
             self.open_shared(op, old.node, &old)
         } else {
             Err(Error::raced())
@@ -290,14 +290,18 @@ impl FileOpener {
 
     /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
     fn place_of(&self, old: &Value) -> Result<EntryName> {
-        self.view.last_name(self.store.tree().overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
+        self.view.last_name(self.tree.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
     }
 
     /// A new value for a key, with the owner and the attributes of the old one.
     pub(super) fn stage_replacement(&self, who: Caller, old: &Value, at: &EntryName) -> Result<Staged> {
         let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
-        let mut staged =
-            self.store.writer().stage(at.dir, &at.name, RecordKind::File, Owner { mode, ..Owner::from(&old.attr) })?;
+        let mut staged = self.writer.stage(
+            at.dir,
+            &at.name,
+            RecordKind::File,
+            Owner { mode, ..Owner::from(&old.attr) },
+        )?;
         self.opens.spare_descriptors(who, staged.file())?;
         staged.inherit_from(&old.file, &old.attr)?;
         staged.opener = self.opens.processes.opener(who);
@@ -330,15 +334,16 @@ impl FileOpener {
         self.writes.list(writing.node);
         drop(name);
         // The kernel has checked the old value only, so a file that was renamed over it meanwhile may refuse the writer.
-        let mut checked = vec![Some(old.node), self.store.tree().overwritten_by(old.node)];
-        while let Some(now) = self.store.records().child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
+        let mut checked = vec![Some(old.node), self.tree.overwritten_by(old.node)];
+        while let Some(now) =
+            self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
         {
-            if !self.store.records().is_directory(now)
-                && let Ok(Some(file)) = self.store.attributes().attribute_file(now)
+            if !self.records.is_directory(now)
+                && let Ok(Some(file)) = self.attributes.attribute_file(now)
             {
                 self.access.may_use(op.who, now, &file, op.flags)?;
             }
-            checked = vec![Some(now), self.store.tree().overwritten_by(now)];
+            checked = vec![Some(now), self.tree.overwritten_by(now)];
         }
         Ok(())
     }

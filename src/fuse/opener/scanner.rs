@@ -54,11 +54,7 @@ impl FileOpener {
             if let Some(writing) = open.staged_write() {
                 self.has_scanner.store(true, Ordering::Relaxed);
                 writing.step(Event::Scanned);
-                self.store.survivors().note_readable(
-                    writing.node,
-                    &writing.integrity,
-                    writing.file.ignoring_data(),
-                );
+                self.survivors.note_readable(writing.node, &writing.integrity, writing.file.ignoring_data());
             }
             let op = Opening { who, flags: Flags(libc::O_RDONLY), reply: &reply };
             self.open_existing(op, open, Access::Read)

@@ -39,7 +39,10 @@ fn replace(fs: &TestFs, value: u32, renames: bool) {
     (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
     fs.store.writer().publish(&mut staged, false).unwrap();
     if renames {
-        fs.store.namespace().rename((fs.inodes.top(), name), (fs.inodes.top(), b"key"), RenameHow::Replace).unwrap();
+        fs.store
+            .namespace()
+            .rename((fs.inodes.top(), name), (fs.inodes.top(), b"key"), RenameHow::Replace)
+            .unwrap();
     }
 }
 

@@ -62,7 +62,7 @@ impl FileOpener {
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
         let dir = self.inodes.node(dir)?;
         let staged =
-            self.access.new_owner(op.who, dir, mode)?.stage(|owner| self.store.writer().stage_unnamed(dir, owner))?;
+            self.access.new_owner(op.who, dir, mode)?.stage(|owner| self.writer.stage_unnamed(dir, owner))?;
         self.opens.spare_descriptors(op.who, staged.file())?;
         let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
         writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));

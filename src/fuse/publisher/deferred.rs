@@ -81,7 +81,7 @@ impl ValuePublisher {
             && self.deferred.list.lock().entries.len() < MOST_DEFERRED
             && !self.gate.is_closed();
         if !may_defer
-            || !self.store.writer().hold_room(&mut writing.staged.lock(), attr)?
+            || !self.writer.hold_room(&mut writing.staged.lock(), attr)?
             || writing.step(Event::Deferred) == Action::Refuse
         {
             return Ok(false);
@@ -100,7 +100,8 @@ impl ValuePublisher {
     /// Whether neither a key nor another staged value has a write's name.
     fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.place();
-        self.writes.staged(at.dir, Some(&at.name)).len() == 1 && self.store.records().child(at.dir, &at.name).is_none()
+        self.writes.staged(at.dir, Some(&at.name)).len() == 1
+            && self.records.child(at.dir, &at.name).is_none()
     }
 
     /// The timer's task. It ends when no value waits.
@@ -166,7 +167,7 @@ impl ValuePublisher {
         let publisher = Arc::clone(self);
         let finish =
             move || publisher.cache.after_forgetting(publisher.finish(&handle, Action::Finish), || ());
-        if self.store.disk().has_ample_room() && self.workers.is_quick() {
+        if self.disk.has_ample_room() && self.workers.is_quick() {
             finish()
         } else {
             self.workers.run_as(Work::Free, finish)
@@ -176,7 +177,7 @@ impl ValuePublisher {
     /// Makes the file of the next put ahead, unless that could keep the event loop waiting.
     pub(crate) fn prepare_next_temporary(&self) {
         if self.defers_temp_files() && self.workers.is_quick() {
-            self.store.writer().prepare_next_temporary();
+            self.writer.prepare_next_temporary();
         }
     }
 
@@ -188,7 +189,7 @@ impl ValuePublisher {
     /// FSYNCDIR. Not for the event loop.
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.publish_all_deferred();
-        self.store.horizon().sync_names()
+        self.horizon.sync_names()
     }
 
     /// Sets `--defer-temp-files`.

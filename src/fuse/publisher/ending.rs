@@ -19,7 +19,7 @@ impl ValuePublisher {
     /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
     pub(crate) fn finish(&self, handle: &Handle, action: Action) -> Stale {
         let Some(writing) = &handle.writing else {
-            if let Err(e) = self.store.editor().end_edit(handle.open.node, handle.file.awaited())
+            if let Err(e) = self.editor.end_edit(handle.open.node, handle.file.awaited())
                 && handle.admitted().is_ok()
             {
                 log::warn!("cannot update the record of a value that was edited in place: {e}");
@@ -87,7 +87,7 @@ impl ValuePublisher {
         {
             return Ok(None);
         }
-        let key = self.store.records().child(at.dir, &at.name);
+        let key = self.records.child(at.dir, &at.name);
         if key
             .is_some_and(|key| key != handle.open.node && !writing.state(|w| rules::empty_yields_to(w, key)))
         {
@@ -101,8 +101,9 @@ impl ValuePublisher {
             atime: SetTime::At(new.atime),
             mtime: SetTime::At(new.mtime),
         };
-        let touched =
-            key.filter(|id| *id == handle.open.node).map_or(Ok(()), |id| self.store.attributes().set_attr(id, &times));
+        let touched = key
+            .filter(|id| *id == handle.open.node)
+            .map_or(Ok(()), |id| self.attributes.set_attr(id, &times));
         // Dropped here so that it does not count as abandoned.
         writing.staged.lock().discard();
         touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })?;

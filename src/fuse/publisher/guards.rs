@@ -57,7 +57,7 @@ impl ValuePublisher {
     /// Keeps an empty value from eviction until its inode's last close; whether it still has its key. The kernel does not tell
     /// which files are locked, so every empty value is treated as a lock file.
     pub(crate) fn hold(&self, open: &OpenInode) -> bool {
-        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.store.tree().hold(open.node);
+        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.tree.hold(open.node);
         open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
         is_held
     }
@@ -68,7 +68,7 @@ impl ValuePublisher {
             return;
         }
         if open.uses.is_held.load(Ordering::Acquire) {
-            self.store.tree().let_go(open.node);
+            self.tree.let_go(open.node);
         }
         open.writing
             .iter()

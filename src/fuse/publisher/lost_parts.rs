@@ -69,7 +69,7 @@ impl ValuePublisher {
 
     /// Notes an open or a close of a published file that is edited in place.
     pub(crate) fn note_put_edited(&self, id: NodeId, change: fn(Put) -> Put) {
-        if let Ok((dir, name)) = self.store.tree().place(id) {
+        if let Ok((dir, name)) = self.tree.place(id) {
             self.change_put(&EntryName::new(dir, name), |put| put.map(change));
         }
     }
@@ -91,21 +91,21 @@ impl ValuePublisher {
             return Ok(());
         }
         may_block("a temporary file that may lack a part")?;
-        let published = self.store.records().child(at.dir, &at.name);
+        let published = self.records.child(at.dir, &at.name);
         let Some(id) = own.map(|own| own.node).or(published) else { return Ok(()) };
         let lacks_part = match own {
-            _ if self.store.records().is_directory(id) => false,
+            _ if self.records.is_directory(id) => false,
             _ if loss == Loss::Certain => true,
             Some(own) => has_hole(own.file.settled()?)?,
             None => {
-                self.store.reader().open_without_hit(id, None)?.map_or(Ok(false), |value| has_hole(&value.file))?
+                self.reader.open_without_hit(id, None)?.map_or(Ok(false), |value| has_hole(&value.file))?
             }
         };
         if !lacks_part {
             return Ok(());
         }
         if published.is_some() {
-            self.store.namespace().unlink(at.dir, &at.name)?;
+            self.namespace.unlink(at.dir, &at.name)?;
         }
         self.writes.at(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
         self.note_put_ended(at);

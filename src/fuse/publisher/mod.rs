@@ -10,14 +10,24 @@ mod publish;
 
 use std::sync::Arc;
 
+use crate::config::StoreSettings;
 use crate::fuse::inodes::Inodes;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::open_files::pending_write::Writes;
 use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::publisher::deferred::Deferred;
 use crate::fuse::takeover::gate::Gate;
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::counting::shared::SharedCounters;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::editing::ValueEditor;
+use crate::store::namespace::Namespace;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::tree::KeyTree;
+use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
-use deferred::Deferred;
 
 /// Gives each written file its end.
 pub(super) struct ValuePublisher {
@@ -28,14 +38,25 @@ pub(super) struct ValuePublisher {
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    namespace: Arc<Namespace>,
+    writer: Arc<ValueWriter>,
+    editor: Arc<ValueEditor>,
+    attributes: Arc<AttributeWriter>,
+    reader: Arc<ValueReader>,
+    tree: Arc<KeyTree>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    horizon: Arc<Horizon>,
+    counters: Arc<SharedCounters>,
+    store_settings: Arc<StoreSettings>,
 }
 
-tables!(ValuePublisher { deferred, writes } except { gate, opens, workers, cache, inodes, store });
+tables!(ValuePublisher { deferred, writes } except { gate, opens, workers, cache, inodes, namespace, writer, editor, attributes, reader, tree, records, disk, horizon, store_settings });
 
 impl ValuePublisher {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
@@ -51,7 +72,17 @@ impl ValuePublisher {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            namespace: Arc::clone(store.namespace()),
+            writer: Arc::clone(store.writer()),
+            editor: Arc::clone(store.editor()),
+            attributes: Arc::clone(store.attributes()),
+            reader: Arc::clone(store.reader()),
+            tree: Arc::clone(store.tree()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
+            horizon: Arc::clone(store.horizon()),
+            counters: Arc::clone(store.shared_counters()),
+            store_settings: Arc::clone(store.shared_settings()),
         })
     }
 }

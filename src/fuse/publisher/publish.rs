@@ -14,7 +14,7 @@ use crate::store::NodeId;
 impl ValuePublisher {
     /// Whether every close and every change of a name syncs.
     pub(crate) fn always_syncs(&self) -> bool {
-        self.store.settings().durability == Durability::Fsync
+        self.store_settings.durability == Durability::Fsync
     }
 
     /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close is not `still_open`: it also ends the writing of a
@@ -36,12 +36,12 @@ impl ValuePublisher {
         }
         if !staged.is_staged() {
             let ends = !still_open && staged.is_published();
-            return if ends { self.store.writer().end_writing(&staged).map(|()| None) } else { Ok(None) };
+            return if ends { self.writer.end_writing(&staged).map(|()| None) } else { Ok(None) };
         }
         let is_created_by_path = writing.state(|write| write.inode == InodeUse::Created { by_key: false });
         staged.is_late = is_created_by_path && (!still_open || writing.state(Write::is_deferred));
         let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
-        let (at, published) = (writing.place(), self.store.writer().publish(&mut staged, still_open));
+        let (at, published) = (writing.place(), self.writer.publish(&mut staged, still_open));
         if published.is_ok() {
             stall!("close.published");
             writing.step(Event::Committed);
@@ -58,7 +58,7 @@ impl ValuePublisher {
             Err(e) => return Err(e).inspect_err(|e| self.fail(writing, e)),
         };
         self.cache.listing_changed(at.dir);
-        if self.store.tree().has_expiry() && writing.state(|write| write.is_temporary) {
+        if self.tree.has_expiry() && writing.state(|write| write.is_temporary) {
             // The kernel has cached it without a time to live.
             self.cache.forget_attributes(writing.node);
         }
@@ -67,7 +67,7 @@ impl ValuePublisher {
         let stale = (replaced.is_some() || !created_here).then_some(at);
         if writing.state(|write| write.is_synced)
             && !self.always_syncs()
-            && let Err(e) = self.store.attributes().sync_value(writing.node, writing.file.awaited(), false)
+            && let Err(e) = self.attributes.sync_value(writing.node, writing.file.awaited(), false)
         {
             self.cache.after_forgetting(stale, || ());
             return Err(e);
@@ -88,7 +88,8 @@ impl ValuePublisher {
         let at = writing.place();
         let yields =
             |key: &NodeId| writing.state(|write| rules::empty_yields_to(write, *key)) && writing.is_empty();
-        match self.store.records().child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.store.tree().attr(key)) {
+        match self.records.child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.tree.attr(key))
+        {
             Err(e) if e.kind() == Kind::NotFound => Ok(false),
             key => Ok(key?.is_some_and(|key| key.attr.size_bytes > 0)),
         }
@@ -103,7 +104,7 @@ impl ValuePublisher {
     /// Discards a value, unless it is published.
     pub(crate) fn discard(&self, writing: &PendingWrite) {
         let mut staged = writing.staged.lock();
-        self.store.counters.abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
+        self.counters.get().abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
         staged.discard();
         let is_cached = !staged.is_published() && writing.state(|w| w.is_temporary && w.is_staged());
         writing.step(if staged.is_published() { Event::Committed } else { Event::Dropped });

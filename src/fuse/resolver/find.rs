@@ -28,18 +28,18 @@ impl NameResolver {
     fn find_key(&self, caller: &BatchCaller, key: &[u8], is_use: bool) -> Result<bool> {
         let who = caller.who;
         let id = self.access.node_in_batch(caller, key)?;
-        if self.store.lifetimes().has_expired(id) {
+        if self.lifetimes.has_expired(id) {
             return Err(Error::no_key());
         }
-        if !self.store.lifetimes().is_known_reader(id, &caller.credentials) {
+        if !self.lifetimes.is_known_reader(id, &caller.credentials) {
             let attr = self.view.attr_of(id, who)?.attr;
             if is_use {
                 require(&caller.credentials, READ, &attr, self.access.access_list(who, id)?)?;
             }
         }
         if is_use {
-            self.store.hits().mark_used(id, self.opens.processes.opener(who));
+            self.hits.mark_used(id, self.opens.processes.opener(who));
         }
-        self.store.attributes().has_ttl(id)
+        self.attributes.has_ttl(id)
     }
 }

@@ -72,7 +72,7 @@ impl NameResolver {
                 if found.is_absent() {
                     resolver.cache.note_missing(at.dir, &at.name);
                 }
-                let may_cache = !found.is_absent() || resolver.store.hits().note_missing(who.tid, at.dir, &at.name);
+                let may_cache = !found.is_absent() || resolver.hits.note_missing(who.tid, at.dir, &at.name);
                 Ok(found.at_most(if may_cache { ttl } else { NO_CACHE }))
             };
             resolver.scheduler.schedule(resolver, plan, reply, run, send);
@@ -103,20 +103,20 @@ impl NameResolver {
         }
         // While the name is being created, the next close may change what it leads to.
         let ttl = if creating.is_empty() && !self.is_stand_in { CACHE_TTL } else { NO_CACHE };
-        let mut child = self.store.records().child(dir, name);
-        while let Some(id) = child.filter(|id| !self.store.lifetimes().has_expired(*id)) {
+        let mut child = self.records.child(dir, name);
+        while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
             match self.view.entry_of(who, id) {
                 // An unlink of a pathless key tells the kernel only of its place in `by-key`.
-                Ok(found) if !self.store.tree().stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
+                Ok(found) if !self.tree.stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
                 Ok(found) => return Ok(found.at_most(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 // Replaced this very moment: the key is there all the time.
-                Err(_) => child = self.store.records().child(dir, name).filter(|now| *now != id),
+                Err(_) => child = self.records.child(dir, name).filter(|now| *now != id),
             }
         }
         let ttl = ttl.min(longest_ttl(Feature::MissInvalidation));
         // An expired key is there until the keeper comes, and what happens to it until then invalidates no negative entry.
-        Ok(TimedAttr { attr: negative(), ttl: if self.store.tree().is_absent(dir, name) { ttl } else { NO_CACHE } })
+        Ok(TimedAttr { attr: negative(), ttl: if self.tree.is_absent(dir, name) { ttl } else { NO_CACHE } })
     }
 
     /// LOOKUP's answer, for a thread that may be retrying: it is led to its own overwrite, or what it finds is held for it.
@@ -159,15 +159,19 @@ impl NameResolver {
 
     /// Opens what a second lookup has found, unless it is attached (a copy will replace it) or unverified (it may prove wrong).
     fn hold_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
-        if let Some(open) = self.opens.node(node).filter(|_| self.store.tree().is_pending(node)) {
+        if let Some(open) = self.opens.node(node).filter(|_| self.tree.is_pending(node)) {
             let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
             let (file, home) = (Arc::clone(open.file.ignoring_data()), Arc::clone(&open.home));
             return Ok(Some(Held { node, kind, file, home, staged: Some(seen) }));
         }
-        if self.store.records().is_attached(node) || self.store.reader().verifies_first(node) {
+        if self.records.is_attached(node) || self.reader.verifies_first(node) {
             return Ok(None);
         }
-        match self.store.records().tenant_epoch_of(node).and_then(|home| Ok((home, self.store.attributes().attribute_file(node)?))) {
+        match self
+            .records
+            .tenant_epoch_of(node)
+            .and_then(|home| Ok((home, self.attributes.attribute_file(node)?)))
+        {
             Ok((home, file)) => {
                 Ok(file.map(|file| Held { node, kind, file: Arc::new(file), home, staged: None }))
             }
@@ -180,10 +184,10 @@ impl NameResolver {
     pub(crate) fn readlink(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<Vec<u8>> {
         let id = self.inodes.node(ino)?;
         let is_gone = |e: &Error| e.kind() == Kind::NotFound;
-        self.store.reader().read_link(id).or_else(|e| match (self.retries.found(who, id), self.store.tree().successor(id)) {
+        self.reader.read_link(id).or_else(|e| match (self.retries.found(who, id), self.tree.successor(id)) {
             (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
             (_, Some(next)) if is_gone(&e) => {
-                self.store.reader().read_link(next).map_err(|e| if is_gone(&e) { Error::raced() } else { e })
+                self.reader.read_link(next).map_err(|e| if is_gone(&e) { Error::raced() } else { e })
             }
             _ => Err(self.tickets.overtaken(who, id, e)),
         })

@@ -23,7 +23,13 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::tickets::RetryTickets;
 use crate::fuse::virtual_files::VirtualFiles;
-use crate::store::Store;
+use crate::store::attributes::AttributeWriter;
+use crate::store::disk::Disk;
+use crate::store::hits::HitCounter;
+use crate::store::lifetimes::Lifetimes;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
 /// Serves the requests of a path walk, and listings.
@@ -43,7 +49,13 @@ pub(super) struct NameResolver {
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
-    store: Arc<Store>,
+    attributes: Arc<AttributeWriter>,
+    reader: Arc<ValueReader>,
+    hits: Arc<HitCounter>,
+    tree: Arc<KeyTree>,
+    lifetimes: Arc<Lifetimes>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
 }
 
 impl Scheduled for NameResolver {
@@ -54,8 +66,9 @@ impl Scheduled for NameResolver {
 
 impl NameResolver {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
@@ -87,7 +100,13 @@ impl NameResolver {
             workers: Arc::clone(workers),
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
-            store: Arc::clone(store),
+            attributes: Arc::clone(store.attributes()),
+            reader: Arc::clone(store.reader()),
+            hits: Arc::clone(store.hits()),
+            tree: Arc::clone(store.tree()),
+            lifetimes: Arc::clone(store.lifetimes()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
         })
     }
 }

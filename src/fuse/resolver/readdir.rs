@@ -100,7 +100,7 @@ impl NameResolver {
                 // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
                 let is_slow = matches!(reply, Listing::Plus(_))
                     || offset == 0
-                    || resolver.store.tree().has_expiry()
+                    || resolver.tree.has_expiry()
                     || matches!(resolver.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
                     || dir.is_some_and(|dir| !resolver.writes.creating(dir, None).is_empty());
                 let lister = Arc::clone(resolver);
@@ -132,12 +132,12 @@ impl NameResolver {
                 if offset == 0 {
                     self.cache.begin_listing(id, who.tid);
                 }
-                let above = self.store.tree().parent(id).ok().filter(|_| id != self.inodes.top());
+                let above = self.tree.parent(id).ok().filter(|_| id != self.inodes.top());
                 (id, self.inodes.number(above.unwrap_or(self.inodes.top())), self.note_listing(who, id))
             }
             Inode::Virtual(v) if v.is_by_key() => {
                 let keys = self.access.pathless_keys(v)?;
-                self.store.tree().note_listed(keys);
+                self.tree.note_listed(keys);
                 // No change of these keys is noted, so the kernel must keep no listing of them.
                 self.cache.spoil_listing(ino);
                 (keys, self.inodes.virtual_ino(v.above()), Vec::new())
@@ -175,7 +175,7 @@ impl NameResolver {
             let seen = match reply.reply {
                 Listing::Plain(_) => return reply.add(cookie, &shown, &bare, NO_CACHE),
                 // Values are misses only for now, and the kernel caches the listing.
-                Listing::Plus(_) if self.store.disk().is_disk_failed() => self.unreadable(node, bare),
+                Listing::Plus(_) if self.disk.is_disk_failed() => self.unreadable(node, bare),
                 Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable(node, bare)),
             };
             // If it vanished, the listing goes on without it.
@@ -193,7 +193,7 @@ impl NameResolver {
             is_full
         };
         loop {
-            let batch = self.store.tree().list(dir, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
+            let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
                     // One with the same place was published just now.
@@ -233,8 +233,8 @@ impl NameResolver {
             let name = writing.place().name;
             if writing.visibility(who) == Visibility::Hidden {
                 writing.step(Event::HiddenFrom(self.opens.processes.of(who)));
-            } else if self.store.records().child(id, &name).is_none()
-                && let Ok(cookie) = self.store.tree().place_in_listing(writing.node)
+            } else if self.records.child(id, &name).is_none()
+                && let Ok(cookie) = self.tree.place_in_listing(writing.node)
             {
                 // Of several who write it one is the file.
                 early.insert(name.clone(), EarlyEntry { cookie, node: writing.node, name });

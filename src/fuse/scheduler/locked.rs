@@ -154,12 +154,12 @@ impl RequestScheduler {
             let scheduler = room.scheduler();
             let is_cleared = match &mut obstacle {
                 Obstacle::Fence(dir) => {
-                    !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.store.tree().is_fenced(dir))
+                    !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.tree.is_fenced(dir))
                 }
                 // After an error the request itself meets it.
                 Obstacle::Backlog(backlog) => {
                     scheduler.workers.fences().change();
-                    scheduler.store.mover().work_off(backlog).unwrap_or(true)
+                    scheduler.mover.work_off(backlog).unwrap_or(true)
                 }
             };
             let stage = if is_cleared { Stage::Walking } else { Stage::TimedOut };
@@ -187,11 +187,11 @@ impl RequestScheduler {
             let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };
             // The rename of a directory counts what is in it.
             let is_slow = |id| {
-                self.store.reader().is_large(id)
-                    || self.store.reader().is_cold(id)
-                    || names.len() > 1 && self.store.records().is_directory(id)
+                self.reader.is_large(id)
+                    || self.reader.is_cold(id)
+                    || names.len() > 1 && self.records.is_directory(id)
             };
-            if plan.on != RunOn::Pool && self.store.records().child(dir, name).is_some_and(is_slow) {
+            if plan.on != RunOn::Pool && self.records.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
             plan.after.extend(self.closing_below(dir, name));

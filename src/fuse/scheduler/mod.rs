@@ -9,7 +9,7 @@ mod stale_retry;
 
 use std::sync::Arc;
 
-use crate::config::MountSettings;
+use crate::config::{MountSettings, StoreSettings};
 use crate::fuse::inodes::Inodes;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::locked_dirs::LockedDirs;
@@ -20,7 +20,10 @@ use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::takeover::gate::Gate;
 use crate::fuse::tickets::RetryTickets;
-use crate::store::Store;
+use crate::store::moving::RecordMover;
+use crate::store::reading::ValueReader;
+use crate::store::records::Records;
+use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
 /// Runs a request after the closes, writes and fences that it must wait for.
@@ -38,19 +41,24 @@ pub(super) struct RequestScheduler {
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
     settings: Arc<MountSettings>,
-    store: Arc<Store>,
+    mover: Arc<RecordMover>,
+    reader: Arc<ValueReader>,
+    tree: Arc<KeyTree>,
+    records: Arc<Records>,
+    store_settings: Arc<StoreSettings>,
 }
 
 tables!(RequestScheduler {
     locked
 } except {
-    tickets, publisher, view, retries, gate, writes, opens, workers, cache, inodes, settings, store
+    tickets, publisher, view, retries, gate, writes, opens, workers, cache, inodes, settings, mover, reader, tree, records, store_settings
 });
 
 impl RequestScheduler {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         settings: &Arc<MountSettings>,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
@@ -78,7 +86,11 @@ impl RequestScheduler {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            store: Arc::clone(store),
+            mover: Arc::clone(store.mover()),
+            reader: Arc::clone(store.reader()),
+            tree: Arc::clone(store.tree()),
+            records: Arc::clone(store.records()),
+            store_settings: Arc::clone(store.shared_settings()),
         })
     }
 }

@@ -48,7 +48,7 @@ impl RequestScheduler {
 
     /// Those under a name and, if that is a directory, in it: they would keep it from being removed or replaced.
     pub(super) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
-        let below = self.writes.has_staged().then(|| self.store.records().child(dir, name)).flatten();
+        let below = self.writes.has_staged().then(|| self.records.child(dir, name)).flatten();
         [self.closing_at(dir, Some(name)), below.map(|id| self.closing_at(id, None)).unwrap_or_default()]
             .concat()
     }

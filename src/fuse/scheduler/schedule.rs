@@ -90,7 +90,7 @@ impl RequestScheduler {
             });
         }
         // Replacing or deleting an attached value syncs its bucket.
-        let may_sync = self.publisher.always_syncs() || self.store.settings().attach.is_some();
+        let may_sync = self.publisher.always_syncs() || self.store_settings.attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
         let seen = self.workers.fences().changes();
         let done = match on {

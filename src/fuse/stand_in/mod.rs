@@ -16,19 +16,23 @@ use fuser::Errno;
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::access::AccessControl;
-use super::access::entry::RequestName;
-use super::caller::Caller;
-use super::inodes::Inodes;
-use super::kernel_cache::KernelCache;
-use super::takeover::held::HeldRequests;
-use super::writes::EntryName;
-use super::writes::ticket::Call;
 use crate::config::MountSettings;
 use crate::control::stand_in::{Asked, Subject, Treatment, treatment};
 use crate::error::Result;
+use crate::fuse::access::AccessControl;
+use crate::fuse::access::entry::RequestName;
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::takeover::held::HeldRequests;
+use crate::fuse::writes::EntryName;
+use crate::fuse::writes::ticket::Call;
 use crate::os::kernel::{self, Feature};
-use crate::store::{NodeId, Store};
+use crate::store::NodeId;
+use crate::store::disk::Disk;
+use crate::store::records::Records;
+use crate::store::stand_in::StandInState;
+use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
 pub(super) use subject::About;
@@ -58,18 +62,22 @@ pub(super) struct StandInScreen {
     cache: Arc<KernelCache>,
     inodes: Arc<Inodes>,
     settings: Arc<MountSettings>,
-    store: Arc<Store>,
+    stand_in_state: Arc<StandInState>,
+    tree: Arc<KeyTree>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
 }
 
 tables!(StandInScreen {
     created, retrying
 } except {
-    access, held, workers, cache, inodes, settings, store
+    access, held, workers, cache, inodes, settings, stand_in_state, tree, records, disk
 });
 
 impl StandInScreen {
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         settings: &Arc<MountSettings>,
         inodes: &Arc<Inodes>,
         cache: &Arc<KernelCache>,
@@ -86,7 +94,10 @@ impl StandInScreen {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            store: Arc::clone(store),
+            stand_in_state: Arc::clone(store.stand_in_state()),
+            tree: Arc::clone(store.tree()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
         })
     }
 
@@ -126,7 +137,7 @@ impl StandInScreen {
 
     fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
         let subject = self.subject_in_stand_in(who, about);
-        match (treatment(&self.store, asked, subject), subject, about) {
+        match (treatment(&self.disk, asked, subject), subject, about) {
             (Treatment::Serve | Treatment::Warn, ..) => Verdict::Serve,
             (Treatment::Refuse, ..) => Verdict::Fail(Errno::ENOSPC),
             (Treatment::Fail, ..) => Verdict::Fail(Errno::ENODEV),
@@ -151,7 +162,7 @@ impl StandInScreen {
     /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
     /// not run on an event loop.
     pub(super) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
-        self.refused_put(who, name).map_or(Ok(()), |at| self.store.stand_in_state().supersede_name(at.dir, &at.name))
+        self.refused_put(who, name).map_or(Ok(()), |at| self.stand_in_state.supersede_name(at.dir, &at.name))
     }
 
     /// Has the kernel release the directory's lock and walk the path again, so that the call waits there.

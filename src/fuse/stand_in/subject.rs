@@ -34,7 +34,7 @@ impl StandInScreen {
 
     fn subject_of_inode(&self, ino: INodeNo) -> Subject {
         let is_directory = match self.inodes.inode(ino) {
-            Inode::Node(id) => self.store.records().is_directory(id),
+            Inode::Node(id) => self.records.is_directory(id),
             Inode::Virtual(v) if v.is_by_key() => true,
             Inode::Virtual(v) if v.is_control() => return Subject::ControlFile,
             Inode::Virtual(v) if v.needs_ledger() => return Subject::LedgerFile,
@@ -44,11 +44,14 @@ impl StandInScreen {
     }
 
     fn subject_of_name(&self, name: &RequestName) -> Subject {
-        let child = self.store.records().child(self.inodes.node_or_nowhere(name.parent), &name.name);
+        let child = self.records.child(self.inodes.node_or_nowhere(name.parent), &name.name);
         match child {
             Some(id) => {
-                let tenant = self.store.records().tenant_epoch_of(id);
-                subject_of(self.store.records().is_directory(id), tenant.is_ok_and(|it| self.never_evicts(&it.tenant)))
+                let tenant = self.records.tenant_epoch_of(id);
+                subject_of(
+                    self.records.is_directory(id),
+                    tenant.is_ok_and(|it| self.never_evicts(&it.tenant)),
+                )
             }
             None if !self.may_name_key(name) => Subject::Other,
             None if self.never_evicts_at(name.parent) => Subject::Unevictable,
@@ -59,7 +62,7 @@ impl StandInScreen {
     /// During a scan this reads the drive, also on the event loop. Another loop takes over if the read is slow.
     fn is_protected(&self, who: Caller, name: &RequestName, kind: RecordKind) -> bool {
         let Ok(entry) = self.access.named(who, name) else { return false };
-        self.store.stand_in_state().protects(entry.at.dir, &entry.at.name, kind, || who.credentials())
+        self.stand_in_state.protects(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
     /// The stand-in has all tenants and all of `.fencefs`, so only other names can be missing wrongly.
@@ -75,14 +78,14 @@ impl StandInScreen {
     }
 
     fn never_evicts(&self, tenant: &Tenant) -> bool {
-        self.store.tree().tenant_limits(tenant).is_ok_and(|limits| limits.evict == TenantEviction::Never)
+        self.tree.tenant_limits(tenant).is_ok_and(|limits| limits.evict == TenantEviction::Never)
     }
 
     fn tenant_at(&self, ino: INodeNo) -> Option<Tenant> {
         let ino = self.inodes.inherited().parent_of_missing(ino.0).map_or(ino, INodeNo);
         match self.inodes.inode(ino) {
             Inode::Node(ROOT) => None,
-            Inode::Node(id) => Some(self.store.records().tenant_epoch_of(id).ok()?.tenant.clone()),
+            Inode::Node(id) => Some(self.records.tenant_epoch_of(id).ok()?.tenant.clone()),
             Inode::Virtual(v) => self.access.tenant_of_scope(v).ok()?,
         }
     }

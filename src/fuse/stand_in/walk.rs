@@ -47,7 +47,7 @@ impl StandInScreen {
         let Ok(dir) = self.inodes.node(name.parent) else { return };
         self.note_search(who, dir);
         self.inodes.adopt_name(dir, &name.name);
-        if let Err(e) = self.store.stand_in_state().learn_directory(dir, &name.name) {
+        if let Err(e) = self.stand_in_state.learn_directory(dir, &name.name) {
             log::debug!("cannot give the stand-in a directory of the store: {e}");
         }
     }
@@ -62,13 +62,13 @@ impl StandInScreen {
         let credentials = who.credentials();
         let user = User::of(&credentials);
         // A capability admits its holder in the store too. A caller whom the permissions do not admit has one.
-        if !credentials.searches_everywhere() && self.store.stand_in_state().may_search(&user, dir) {
+        if !credentials.searches_everywhere() && self.stand_in_state.may_search(&user, dir) {
             self.inodes.note_search(dir, user);
         }
     }
 
     fn judge_walk(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
-        if self.store.disk().opening_store().is_none() {
+        if self.disk.opening_store().is_none() {
             return self.judge(who, asked, about);
         }
         if self.retrying.lock().remove(&who.tid) {

@@ -90,7 +90,7 @@ impl VirtualFiles {
     pub(super) fn close_feed(&self, handle: u64) {
         let mut readers = self.streams.feed.0.lock();
         if readers.remove(&handle).is_some() && readers.is_empty() {
-            self.store.events().set_feed(None);
+            self.events.set_feed(None);
         }
     }
 
@@ -114,7 +114,7 @@ impl VirtualFiles {
                 }
             }
         })?;
-        self.store.events().set_feed(Some(Box::new(move |event| {
+        self.events.set_feed(Some(Box::new(move |event| {
             if !counts.admits_event() || sender.send(event).is_err() {
                 counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
@@ -164,7 +164,7 @@ impl VirtualFiles {
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
             let acl = self.access.access_list(daemon, id);
-            if acl.is_err() || self.store.disk().has_acls() && !self.store.tree().is_named(id) {
+            if acl.is_err() || self.disk.has_acls() && !self.tree.is_named(id) {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;
             }

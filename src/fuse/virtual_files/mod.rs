@@ -33,16 +33,6 @@ use fuser::{
 };
 use serde_json::{Map, Value};
 
-use super::access::AccessControl;
-use super::caller::Caller;
-use super::inodes::Inodes;
-use super::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
-use super::kernel_cache::KernelCache;
-use super::node_view::NodeView;
-use super::open_files::request::Position;
-use super::open_files::table::OpenFileTable;
-use super::reply::{Answer, errno};
-use super::takeover::gate::Gate;
 use crate::config::MountSettings;
 use crate::control::batch::MOST_WAITING_BYTES;
 use crate::control::ioctl;
@@ -50,12 +40,26 @@ use crate::control::permission::{Requester, Restrictions};
 use crate::control::removals::Removals;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
+use crate::fuse::access::AccessControl;
+use crate::fuse::caller::Caller;
+use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
+use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::node_view::NodeView;
+use crate::fuse::open_files::request::Position;
+use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::takeover::gate::Gate;
+use crate::fuse::virtual_files::streams::{Asker, Streams, Written};
 use crate::key::Tenant;
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
-use crate::store::Store;
+use crate::store::disk::Disk;
+use crate::store::records::Records;
+use crate::store::report::events::Events;
+use crate::store::survivors::Survivors;
+use crate::store::tree::KeyTree;
 use crate::workers::Workers;
-use streams::{Asker, Streams, Written};
 
 /// JSON objects, one a line.
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
@@ -88,19 +92,24 @@ pub(super) struct VirtualFiles {
     inodes: Arc<Inodes>,
     settings: Arc<MountSettings>,
     removals: Arc<Removals>,
-    store: Arc<Store>,
+    survivors: Arc<Survivors>,
+    tree: Arc<KeyTree>,
+    records: Arc<Records>,
+    disk: Arc<Disk>,
+    events: Arc<Events>,
 }
 
 tables!(VirtualFiles {
     streams
 } except {
-    access, view, gate, opens, workers, cache, inodes, settings, removals, store
+    access, view, gate, opens, workers, cache, inodes, settings, removals, survivors, tree, records, disk
 });
 
 impl VirtualFiles {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
-        store: &Arc<Store>,
+        store: &crate::store::Store,
         removals: &Arc<Removals>,
         settings: &Arc<MountSettings>,
         inodes: &Arc<Inodes>,
@@ -122,14 +131,18 @@ impl VirtualFiles {
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
             removals: Arc::clone(removals),
-            store: Arc::clone(store),
+            survivors: Arc::clone(store.survivors()),
+            tree: Arc::clone(store.tree()),
+            records: Arc::clone(store.records()),
+            disk: Arc::clone(store.disk()),
+            events: Arc::clone(store.events()),
         })
     }
 
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
-        let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.tree().node_in_slot(v.scope) };
-        let above = dir.and_then(|d| self.store.tree().attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
+        let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.tree.node_in_slot(v.scope) };
+        let above = dir.and_then(|d| self.tree.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
             VirtualFile::Directory => (FileType::Directory, 0o555),
@@ -244,7 +257,7 @@ impl VirtualFiles {
     pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
             passthrough: self.opens.is_passthrough(),
-            unlinked_bytes: self.opens.unlinked_bytes(&self.store, tenant),
+            unlinked_bytes: self.opens.unlinked_bytes(&self.survivors, &self.records, tenant),
             tells_clients_apart: namespace::numbers_every_process(),
         }
     }

@@ -8,7 +8,7 @@ mod filesystem_quota;
 pub(super) mod free_space;
 pub(super) mod headroom;
 pub(super) mod health;
-pub(super) mod horizon;
+pub(crate) mod horizon;
 mod late_space;
 pub(super) mod open_shards;
 pub(super) mod owner;

@@ -1,7 +1,7 @@
 //! Checks the index's invariants by recomputing them from its nodes.
 //!
 //! In debug builds, the check runs when the index is unlocked after a change. In release builds it runs only on request
-//! ([`Store::check`], `fencefs status --check`), in batches between which clients go on.
+//! (`KeyTree::check`, `fencefs status --check`), in batches between which clients go on.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +25,7 @@ pub(crate) struct Checked {
     /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
     /// reaches the number of nodes.
     paid: AtomicUsize,
-    /// Held through [`Store::check`], since the nodes keep the sums of one audit at a time.
+    /// Held through `KeyTree::check`, since the nodes keep the sums of one audit at a time.
     pub(in crate::store) auditing: Mutex<()>,
     /// The most accesses to tables that were made under one hold of the lock.
     #[cfg(test)]

@@ -5,4 +5,4 @@ mod ledger_file;
 mod permissions;
 pub(super) mod root_file;
 pub(super) mod run_state;
-pub(super) mod store_root;
+pub(crate) mod store_root;

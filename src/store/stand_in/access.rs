@@ -25,7 +25,7 @@ impl User {
 }
 
 impl StandInState {
-    /// Like [`Store::child`], but also finds what a pending removal hides. The removal may bring a directory back.
+    /// Like `Records::child`, but also finds what a pending removal hides. The removal may bring a directory back.
     pub(crate) fn child_even_if_hidden(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         self.index.lock().child(parent, name)
     }

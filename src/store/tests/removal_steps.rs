@@ -11,7 +11,7 @@ use super::*;
 use crate::ledger::Pending;
 use crate::os::RenameHow;
 
-/// The steps of [`Store::remove`], in order.
+/// The steps of `Removing::remove`, in order.
 const STEPS: [&str; 11] = [
     "removal.fence",
     "removal.drain",
