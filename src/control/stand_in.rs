@@ -1,7 +1,7 @@
 //! The table of what each FUSE request and each control command does in a stand-in.
 //!
 //! A client sees nothing from a stand-in that a full cache could not also do, by evicting and by refusing puts.
-//! Any other change is carried into the store whole (`store/namespace/stand_in/change_back.rs`), or waits, or fails.
+//! Any other change is carried into the store whole (`store/stand_in/change_back.rs`), or waits, or fails.
 //!
 //! # The stand-in (docs/reference/operations.md)
 //!

@@ -1,4 +1,4 @@
-//! The methods of [`Store`] that only forward a call to one of the store's parts, such as `Removing` or `Capacity`.
+//! [`Store`], the facade of the engine. It builds the rooms, hands them out, and forwards the exported calls.
 
 use std::fs::File;
 use std::path::Path;
@@ -302,6 +302,8 @@ impl Store {
         &self.quotas
     }
 
+    #[cfg(test)]
+    #[cfg(test)]
     pub(crate) fn meter(&self) -> &Arc<SpaceMeter> {
         &self.meter
     }
@@ -402,10 +404,14 @@ impl Store {
         &self.horizon
     }
 
+    #[cfg(test)]
+    #[cfg(test)]
     pub(crate) fn index(&self) -> &Arc<Checked> {
         &self.index
     }
 
+    #[cfg(test)]
+    #[cfg(test)]
     pub(crate) fn writes(&self) -> &Arc<Writes> {
         &self.writes
     }

@@ -1,7 +1,7 @@
 //! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin,
 //! retention and time to live. It owns no state.
 //!
-//! It may call `RecordMover`, `Capacity` and the rooms below them.
+//! It may call `RecordMover`, `Capacity`, `Lifetimes`, and the lower rooms among its fields.
 
 pub mod change;
 mod extended;

@@ -14,7 +14,7 @@
 //! when it is published.
 //!
 //! A sync never moves the horizon back. If the clock was set back, the horizon is ahead of it, and so every put is synced
-//! by itself. That ends when `recovery/clock_step.rs` has flagged the values that only such a horizon covers.
+//! by itself. That ends when `disk_check/clock_step.rs` has flagged the values that only such a horizon covers.
 //!
 //! A writeback error can damage the same values, and also those edited since the horizon. So after one the horizon
 //! stays where it is until they are deleted, and its attribute tells the next start to delete them if this daemon

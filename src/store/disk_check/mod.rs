@@ -1,7 +1,7 @@
 //! `DiskCheck` probes and syncs the disk, follows a clock that was set back, and drops the values that a disk error
 //! has damaged. It owns the thread that does so.
 //!
-//! It may call `AttributeWriter`, `KeyTree`, `Removing` and the rooms below them.
+//! It may call `AttributeWriter`, `KeyTree`, `Removing`, `Capacity` and `Records`.
 
 mod clock_step;
 mod probes;

@@ -1,10 +1,10 @@
-//! Decides the next step of a put that needs room. `make_room.rs` gathers the facts, and acts.
+//! Decides the next step of a put that needs room. `space/make_room.rs` gathers the facts, and acts.
 //!
 //! - A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for room that is
 //!   about to come.
 //! - The room of a waiting put stays its own. A later put frees its own room instead, and waits for the earlier one
 //!   only if both cannot fit at once.
-//! - On the disk, evicted bytes count as coming (`disk_room.rs` acts on that).
+//! - On the disk, evicted bytes count as coming (`space/disk_room.rs` acts on that).
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
 //! Evicts for every limit, on behalf of the keeper, a command or a writer that lacks room.
-//! `victims.rs` chooses each key, and `eviction.rs` deletes it.
+//! `victims.rs` chooses each key, and `victim.rs` deletes it.
 //!
 //! # Eviction (docs/reference/capacity.md)
 //!

@@ -1,6 +1,6 @@
 //! `Importer` copies the values of Mooncake's directories into the store. It owns no state.
 //!
-//! It may call `Tenants`, `ValueWriter`, `ValueReader` and the rooms below them.
+//! It may call `Tenants`, `ValueWriter`, `ValueReader`, and the lower rooms among its fields.
 
 pub(crate) mod copying;
 pub(crate) mod ranks;

@@ -6,7 +6,7 @@ use lru::LruCache;
 use super::{Index, NodeId};
 use crate::store::evict::Slot;
 
-/// How many deleted entries are remembered. `fuse/namespace/readdir.rs` promises this number.
+/// How many deleted entries are remembered. `fuse/resolver/readdir.rs` promises this number.
 const REMEMBERED: usize = 16_384;
 
 /// The directory and the cookie of each deleted entry, by the hash of its name.

@@ -1,6 +1,6 @@
 //! `Keeper` runs the store's periodic work on a thread of its own: eviction, expiry and the other rooms' chores.
 //!
-//! It may call `Recovery`, `Tenants`, `Evicting` and the rooms below them.
+//! It may call `Recovery`, `Tenants`, `Survivors`, and the lower rooms among its fields.
 
 mod memory_watch;
 mod rounds;

@@ -1,6 +1,6 @@
 //! `Lifecycle` takes the steps of a start and of a stop, in their order. It owns no state.
 //!
-//! It is the highest room, and may call every other one.
+//! It may call `Recovery`, `DiskCheck`, `Tenants`, and the lower rooms among its fields.
 
 pub(super) mod opening;
 mod running;

@@ -1,4 +1,4 @@
-//! Decides whether a file that is being written may go on growing. `growth.rs` and the write watch gather the facts, and act.
+//! Decides whether a file that is being written may go on growing. `space/growth.rs` and the write watch gather the facts, and act.
 //!
 //! # Values that grow in place (docs/reference/capacity.md)
 //!

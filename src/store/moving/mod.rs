@@ -2,7 +2,7 @@
 //! directory's rename, copies attached values into the store, and makes the records of implied directories. It owns
 //! no state.
 //!
-//! It may call `ValueReader`, `Removing`, `Capacity` and the rooms below them.
+//! It may call `ValueReader`, `Removing`, `Capacity`, `Quotas` and `Records`.
 
 pub(super) mod backlog;
 pub(super) mod copy;

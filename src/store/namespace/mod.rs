@@ -1,6 +1,6 @@
 //! `Namespace` makes, renames and deletes directories and the names of keys. It owns no state.
 //!
-//! It may call `Tenants`, `ValueWriter`, `RecordMover` and the rooms below them.
+//! It may call `Tenants`, `ValueWriter`, `RecordMover`, and the lower rooms among its fields.
 
 mod directories;
 pub mod names;

@@ -1,4 +1,4 @@
-//! The limits of a store. A limit only says how much is used and how much is allowed; `victims.rs` decides what is evicted.
+//! The limits of a store. A limit only says how much is used and how much is allowed; `eviction/victims.rs` decides what is evicted.
 //!
 //! The disk is treated as one more quota. Its size is what the store holds there, plus the free space, less the floor.
 //!

@@ -1,5 +1,7 @@
-//! Manages the records: keeps each key's file consistent with its node in the index. Nothing here evicts or
-//! reserves space, so these methods may be called while a key's lock is held.
+//! `Records` keeps each key's file consistent with its node in the index. It owns the key locks, the records' file
+//! handles, and a Mooncake directory that is served in place.
+//!
+//! It calls no other room. So it never evicts or reserves space, and may be called while a key's lock is held.
 
 mod attached;
 mod directories;

@@ -1,4 +1,4 @@
-//! What the store reports: counters, errors, events, the status, traffic by tenant, the share served and the sizing estimates.
+//! What the rooms report to the layers above the store: errors, events, and the estimates of hit ratios.
 
 pub(super) mod errors;
 pub(crate) mod events;

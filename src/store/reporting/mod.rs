@@ -1,7 +1,7 @@
 //! `Reporter` gathers the store's status from the other rooms, and compares the index with the disk. It owns no
 //! state.
 //!
-//! It may call `Recovery`, `DiskCheck`, `WriteWatch` and the rooms below them.
+//! It may call `Recovery`, `DiskCheck`, `WriteWatch`, and the lower rooms among its fields.
 
 mod check;
 pub(crate) mod served;

@@ -1,4 +1,4 @@
-//! Makes room for a put, by the steps that `admission.rs` decides on.
+//! Makes room for a put, by the steps that `eviction/admission.rs` decides on.
 
 use super::Capacity;
 use super::queued::Queued;

@@ -3,8 +3,8 @@
 //! Engines do not start unless they can make directories and write small files of settings. A stand-in keeps those in
 //! memory, and refuses anything as large as a value (`metering/verdict.rs`). `control/stand_in.rs` says what else it serves.
 //!
-//! `StandInState` owns no state. It may call `DiskCheck`, `Namespace`, `Tenants` and the rooms below them, also those of the
-//! other store.
+//! `StandInState` owns no state. It may call `DiskCheck`, `Namespace`, `Tenants`, and the lower rooms among its
+//! fields. It also reads the other store through that store's `StandInState`.
 
 pub(in crate::store) mod access;
 mod change_back;

@@ -6,7 +6,8 @@
 //! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
 //! ext4 applies to descriptors that are open already.
 //!
-//! `Survivors` owns the list of these files. It may call `ValueEditor`, `AttributeWriter` and the rooms below them.
+//! `Survivors` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `Capacity`, and the lower
+//! rooms among its fields.
 //!
 //! # Files that stay open (docs/reference/operations.md)
 //!

@@ -1,7 +1,7 @@
 //! `Tenants` makes and deletes tenants, and sets their limits. It owns what the tenants file declares, and the limits
 //! that wait for room.
 //!
-//! It may call `AttributeWriter`, `KeyTree`, `Removing` and the rooms below them.
+//! It may call `AttributeWriter`, `KeyTree`, `Removing`, and the lower rooms among its fields.
 
 pub(crate) mod declared;
 pub mod lives;

@@ -1,4 +1,4 @@
-//! The store's background threads, and the helpers that they share.
+//! The helpers that the store's background threads share.
 
 pub(super) mod chore;
 pub(super) mod pipeline;

@@ -1,7 +1,7 @@
 //! `WriteWatch` samples the files that are being written, and discards those that cannot be kept. It owns the thread
 //! that does so.
 //!
-//! It may call `Survivors`, `AttributeWriter`, `Capacity` and the rooms below them.
+//! It may call `Survivors`, `AttributeWriter`, `Capacity`, `SpaceMeter` and `Quotas`.
 
 mod rounds;
 

@@ -1,6 +1,6 @@
 //! `ValueWriter` stages new values and publishes them. It owns no state: each value's state is in its `Staged`.
 //!
-//! It may call `WriteWatch`, `ValueEditor`, `RecordMover`, `Capacity` and the rooms below them.
+//! It may call `WriteWatch`, `Survivors`, `ValueEditor`, and the lower rooms among its fields.
 
 mod growth;
 mod inherit;
@@ -35,12 +35,6 @@ use crate::store::write_watch::WriteWatch;
 pub use crate::store::attributes::change as attributes;
 pub use crate::store::disk::checksum;
 pub use crate::store::editing::edit;
-
-impl std::fmt::Debug for ValueWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ValueWriter({})", self.root.path.display())
-    }
-}
 
 /// Stages and publishes values.
 pub(crate) struct ValueWriter {
@@ -106,5 +100,11 @@ impl ValueWriter {
             counters: Arc::clone(&base.counters),
             root: Arc::clone(&base.root),
         }
+    }
+}
+
+impl std::fmt::Debug for ValueWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ValueWriter({})", self.root.path.display())
     }
 }
