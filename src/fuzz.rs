@@ -192,7 +192,8 @@ mod tests {
                 let stood = std::panic::catch_unwind(|| target(bytes)).is_ok();
                 assert!(stood, "{name} does not stand \"{}\"", bytes.escape_ascii());
             };
-            let (seeds, mut random) = (seeds_of(name), Random(seed));
+            let seeds = seeds_of(name);
+            let mut random = Random(seed);
             seeds.iter().for_each(|seed| stands(seed));
             for _ in 0..copies(name) {
                 stands(&changed(&seeds, &mut random));

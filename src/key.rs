@@ -186,7 +186,8 @@ impl Digest {
     pub fn parse(name: &[u8]) -> Option<Self> {
         // A table, because the processor cannot predict whether a random digit is a letter.
         const VALUES: [Option<u8>; 256] = {
-            let (mut values, mut value) = ([None; 256], 0);
+            let mut values = [None; 256];
+            let mut value = 0;
             while value < 16 {
                 values[b"0123456789abcdef"[value as usize] as usize] = Some(value);
                 value += 1;

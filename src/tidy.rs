@@ -53,7 +53,8 @@ const WITHIN_LOWEST: [(&str, &str); 11] = [
 /// Every source file below a directory of the project: its path there, and its text.
 fn sources(root: &str) -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(root);
-    let (mut dirs, mut found) = (vec![root.clone()], Vec::new());
+    let mut dirs = vec![root.clone()];
+    let mut found = Vec::new();
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -81,7 +82,8 @@ fn layers() -> BTreeMap<String, u32> {
     let mut layers = BTreeMap::new();
     for row in text.lines().filter_map(|l| l.strip_prefix("//! | ")) {
         let mut cells = row.split('|').map(str::trim);
-        let (number, modules) = (cells.next().unwrap_or(""), cells.next().unwrap_or(""));
+        let number = cells.next().unwrap_or("");
+        let modules = cells.next().unwrap_or("");
         let Ok(number) = number.parse() else { continue };
         for module in modules.split(',') {
             layers.insert(module.trim().trim_matches('`').to_owned(), number);
@@ -222,9 +224,12 @@ const STEPS: [&str; 8] =
 /// src/ is followed by names of that file, and a name with a dot that begins like a step is one. How many tests and names
 /// there are, and how many rows by their letter.
 fn check_matrix(matrix: &str) -> (usize, usize, BTreeMap<String, usize>) {
-    let (text, mounted) = (read(matrix), read("mount-tests/main.rs"));
+    let text = read(matrix);
+    let mounted = read("mount-tests/main.rs");
     let all: String = sources("src").into_iter().map(|(_, text)| text).collect();
-    let (mut tests, mut names, mut rows) = (0, 0, BTreeMap::<String, usize>::new());
+    let mut tests = 0;
+    let mut names = 0;
+    let mut rows = BTreeMap::<String, usize>::new();
     for (line, number) in text.lines().zip(1..).filter(|(line, _)| line.starts_with("| ")) {
         let at = format!("{matrix}:{number}");
         let mut tests_of_line = 0;

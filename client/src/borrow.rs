@@ -88,7 +88,8 @@ impl Borrower {
         directory: &Directory,
         names: impl Iterator<Item = &'n str> + Clone,
     ) -> Result<Vec<Option<File>>> {
-        let (keys, mut kept) = (directory.open()?, self.channel.lock());
+        let keys = directory.open()?;
+        let mut kept = self.channel.lock();
         let ask = |channel: Channel| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
         let asked = match kept.take().map(ask) {
             // A new daemon does not know the channels of the last one.

@@ -67,7 +67,8 @@ impl<B: Buffer> Cache<B> {
             feed,
             patience: PATIENCE.min(options.timeout),
         };
-        let (watchdog, timeout) = (Arc::clone(&cache.watchdog), options.timeout);
+        let watchdog = Arc::clone(&cache.watchdog);
+        let timeout = options.timeout;
         spawn("fencefs-watch", move || watchdog.watch(&drives, timeout))?;
         cache.connect(timeout)?;
         Ok(cache)
@@ -78,7 +79,8 @@ impl<B: Buffer> Cache<B> {
         let start = Instant::now();
         let mut outcomes = Vec::new();
         for drive in &self.drives {
-            let (drive, (sender, outcome)) = (Arc::clone(drive), mpsc::channel());
+            let drive = Arc::clone(drive);
+            let (sender, outcome) = mpsc::channel();
             outcomes.push(outcome);
             spawn("fencefs-connect", move || drop(sender.send(drive.connect())))?;
         }
@@ -223,7 +225,8 @@ impl<B: Buffer> Cache<B> {
         };
         let entries = keys.iter().map(AsRef::as_ref).enumerate().map(entry).collect::<Result<_>>()?;
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let (watchdog, counters) = (Arc::clone(&self.watchdog), Arc::clone(&self.counters));
+        let watchdog = Arc::clone(&self.watchdog);
+        let counters = Arc::clone(&self.counters);
         counters.begin();
         let deliver = Box::new(move |report| {
             counters.end(kind, &report);

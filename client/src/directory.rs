@@ -230,7 +230,8 @@ impl Directory {
             let sentence = format!("a stand-in serves {:?} in place of its store: {reason}", self.path);
             return Err(Error::new(ErrorKind::NotConnected, sentence));
         }
-        let (storage_id, own) = (status["storage_id"].as_str().unwrap_or_default(), &status["tenants"][0]);
+        let storage_id = status["storage_id"].as_str().unwrap_or_default();
+        let own = &status["tenants"][0];
         let below =
             if self.namespace.is_empty() { Some(tenant.prefix.as_path()) } else { tenant.prefix.parent() };
         let place: PathBuf =

@@ -58,7 +58,8 @@ impl Drive {
         drives: usize,
     ) -> Result<Drive> {
         let lookup_threads = (options.depth / drives).max(LEAST_LOOKUP_THREADS).min(options.depth);
-        let (directory, health) = (Arc::new(directory), Arc::<Health>::default());
+        let directory = Arc::new(directory);
+        let health = Arc::<Health>::default();
         Ok(Drive {
             status: StatusReader::new(Arc::clone(&directory), Arc::clone(&health))?,
             directory,

@@ -85,7 +85,8 @@ pub(crate) fn call<const OPCODE: Opcode>(
         errors,
         keys: [0; KEYS_BYTES],
     };
-    let (mut count, mut at) = (0, 0);
+    let mut count = 0;
+    let mut at = 0;
     for key in keys.take(MAX_KEYS) {
         let key = key.as_ref().as_os_str().as_bytes();
         match argument.keys.get_mut(at..=at + key.len()) {

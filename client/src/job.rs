@@ -89,7 +89,8 @@ impl<B> Job<B> {
         drives: Arc<dyn Dispatch<B>>,
         deliver: Deliver<B>,
     ) -> Arc<Job<B>> {
-        let (answers, mut buffers) = (vec![Answer::Unasked; drives.sites().len()], buffers.into_iter());
+        let answers = vec![Answer::Unasked; drives.sites().len()];
+        let mut buffers = buffers.into_iter();
         let key =
             |_| KeyState { answers: answers.clone(), buffer: buffers.next(), is_lent: false, error: None };
         let state =
@@ -149,7 +150,8 @@ impl<B> Job<B> {
         let results: Vec<_> = keys.iter().map(|key| self.kind.has_succeeded(&key.answers)).collect();
         let errors =
             || keys.iter().zip(&results).map(|(key, result)| key.error.as_deref().filter(|_| !result));
-        let (failed, error) = (errors().map(|e| e.is_some()).collect(), errors().flatten().next().map(copy));
+        let failed = errors().map(|e| e.is_some()).collect();
+        let error = errors().flatten().next().map(copy);
         let moved =
             keys.iter().zip(&self.entries).filter(|(key, _)| key.answers.contains(&Answer::Transferred));
         let bytes = moved.map(|(_, entry)| entry.shape.length as u64).sum();
@@ -282,7 +284,8 @@ mod tests {
 
     #[test]
     fn an_abandoned_job_waits_for_a_lent_buffer_and_lends_no_other() {
-        let ((sender, done), (drive, dispatched)) = (channel(), channel());
+        let (sender, done) = channel();
+        let (drive, dispatched) = channel();
         let entries = (0..2).map(|_| Entry { name: String::new(), shape: Shape::default() }).collect();
         let deliver = Box::new(move |report| sender.send(report).unwrap());
         let job =

@@ -84,7 +84,8 @@ impl Opener<'_> {
         }
         let files =
             drive.health.ask(|| drive.borrower.borrow(&drive.directory, keys.iter().map(Key::name))).ok()?;
-        let (count, mut opened) = (files.len(), Vec::new());
+        let count = files.len();
+        let mut opened = Vec::new();
         for (key, file) in keys.iter().zip(files) {
             match file {
                 Some(file) => opened.push(Opened { key: key.clone(), source: Source::Borrowed(file) }),
@@ -96,7 +97,8 @@ impl Opener<'_> {
     }
 
     fn open_by_path<B: Buffer>(&mut self, keys: &[Key<B>]) {
-        let (mut opened, mut begun) = (Vec::new(), Instant::now());
+        let mut opened = Vec::new();
+        let mut begun = Instant::now();
         for key in keys {
             match open(self.drive, key) {
                 Ok(Some((file, is_direct))) => {

@@ -64,7 +64,8 @@ pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
 
 /// Asks the daemon's index about a slice of a job. What that does not settle is looked up by its path.
 fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    let (mut rest, mut unsettled) = (&keys[..], Vec::new());
+    let mut rest = &keys[..];
+    let mut unsettled = Vec::new();
     while rest.first().is_some_and(|key| !key.is_answered()) {
         let ask = || find::call::<LOOK_UP>(&drive.directory.open()?, rest.iter().map(Key::name), 0, 0);
         let Ok(found) = drive.health.ask(ask) else { break };
@@ -144,7 +145,8 @@ pub(crate) fn look_ahead<B: Send + 'static>(drive: &Arc<Drive>, keys: &[Key<B>])
 }
 
 fn probe_and_sweep<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>, visit: fn(&Arc<Drive>, Key<B>)) {
-    let (own, pool) = (Arc::clone(drive), pool_of(&keys[0]));
+    let own = Arc::clone(drive);
+    let pool = pool_of(&keys[0]);
     pool(drive).run(move || match own.probe() {
         Ok(()) => Sweep::new(&own, pool, Share::KEYS, keys, visit).work(),
         Err(e) => own.refuse(&keys[0], e),

@@ -79,7 +79,8 @@ pub(crate) fn choose(
     candidates: impl Iterator<Item = usize>,
 ) -> Option<usize> {
     let rank = |drive: usize| {
-        let (site, answer) = (&sites[drive], answers[drive]);
+        let site = &sites[drive];
+        let answer = answers[drive];
         let has_key = (answer == Answer::Present, answer == Answer::Damaged, hint == Some(drive));
         // The bits of non-negative floats have the order of their values.
         (site.is_ready, has_key, site.score(name).to_bits())

@@ -185,7 +185,9 @@ impl<B: Buffer> Writer<B> {
                 has_waited = true;
             }
         }
-        let (drive, key, epoch) = (Arc::clone(&self.drive), put.key.clone(), put.epoch);
+        let drive = Arc::clone(&self.drive);
+        let key = put.key.clone();
+        let epoch = put.epoch;
         let may_be_unnamed = epoch.is_some() && self.support != Support::Never;
         let (sender, written) = channel();
         match (self.support != Support::Seen).then(|| create(&drive, &key, may_be_unnamed)) {
@@ -299,11 +301,13 @@ impl<B: Buffer> Writer<B> {
     }
 
     fn publish(&self, put: &Put<B>, temporary: Temporary, replaces: bool) -> Result<Answer> {
-        let (key, keeps_pin) = (&put.key, put.attempt != Attempt::WithoutPin);
+        let key = &put.key;
+        let keeps_pin = put.attempt != Attempt::WithoutPin;
         if key.is_answered() {
             return Err(abandoned());
         }
-        let (is_direct, length) = (temporary.is_direct, key.shape().length);
+        let is_direct = temporary.is_direct;
+        let length = key.shape().length;
         let target = self.drive.directory.file(key.name());
         if replaces && !self.drive.directory.is_plain() {
             temporary.inherit_from(&target, keeps_pin)?;

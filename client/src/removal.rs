@@ -32,7 +32,8 @@ pub(crate) fn clear(drives: &[Arc<Drive>], options: ClearOptions, timeout: Durat
     let start = Instant::now();
     let outcomes = drives.iter().map(|drive| {
         let (sender, outcome) = channel();
-        let (drive, request) = (Arc::clone(drive), Arc::<Mutex<Value>>::default());
+        let drive = Arc::clone(drive);
+        let request = Arc::<Mutex<Value>>::default();
         let latest = Arc::clone(&request);
         spawn("fencefs-clear", move || {
             drop(sender.send(remove_all(&drive, &latest, options, start, timeout)))
@@ -92,7 +93,8 @@ fn remove_all(
         match request["state"].as_str() {
             Some("complete") => return Ok(()),
             Some("applied") if options.skip_fleet_wait && is_open_again(drive, &request)? => {
-                let (path, others) = (drive.directory.path(), awaited(&request));
+                let path = drive.directory.path();
+                let others = awaited(&request);
                 drive.warnings.warn("clear", || {
                     format!("{path:?} is cleared on this host, but the removal waits for {others}; see `fencefs requests`")
                 });

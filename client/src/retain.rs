@@ -79,7 +79,8 @@ fn send_all<B>(drive: &Drive, mut keys: &[Key<B>], seconds: u32, action: &str) -
 fn send<B>(by_key: &File, prefix: &Path, keys: &[Key<B>], seconds: u32) -> rustix::io::Result<Vec<i32>> {
     let mut argument =
         Argument { version: 1, count: 0, seconds, reserved: 0, errors: [0; MAX_KEYS], keys: [0; KEYS_BYTES] };
-    let (mut count, mut at) = (0, 0);
+    let mut count = 0;
+    let mut at = 0;
     for key in keys.iter().take(MAX_KEYS).map(|key| prefix.join(key.name())) {
         let key = key.as_os_str().as_bytes();
         match argument.keys.get_mut(at..=at + key.len()) {

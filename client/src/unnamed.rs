@@ -68,7 +68,9 @@ pub(crate) fn link(
     if !has_room_for(files.iter().map(|(_, name)| *name)) {
         return Err(Errno::TOOBIG);
     }
-    let (errors, inodes, names) = ([0; MAX_LINKS], [0; MAX_LINKS], [0; NAMES_BYTES]);
+    let errors = [0; MAX_LINKS];
+    let inodes = [0; MAX_LINKS];
+    let names = [0; NAMES_BYTES];
     let mut argument =
         Argument { version: 1, count: files.len() as u32, epoch, reserved: 0, errors, inodes, names };
     let mut at = 0;

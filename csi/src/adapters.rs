@@ -12,7 +12,8 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     // The engine may run as another user.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     copy_entries(from, to).map_err(|e| {
-        let (from, to) = (from.display(), to.display());
+        let from = from.display();
+        let to = to.display();
         os_error(format!("cannot copy the adapters from {from} to {to}, which must be a writable volume"), e)
     })?;
     log::info!("copied the adapters to {0}; give the engine PYTHONPATH={0}", to.display());

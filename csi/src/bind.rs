@@ -100,7 +100,9 @@ fn clone_detached(directory: &OwnedFd, options: BindOptions) -> io::Result<Owned
 
 #[allow(unsafe_code, reason = "rustix has no mount_setattr")]
 fn mount_setattr(tree: &OwnedFd, attributes: &libc::mount_attr) -> io::Result<()> {
-    let (fd, size, attributes) = (tree.as_raw_fd(), size_of_val(attributes), std::ptr::from_ref(attributes));
+    let fd = tree.as_raw_fd();
+    let size = size_of_val(attributes);
+    let attributes = std::ptr::from_ref(attributes);
     // SAFETY: the kernel only reads the empty C string and the `size` bytes at `attributes`; both outlive the call.
     let result = unsafe {
         libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), libc::AT_EMPTY_PATH, attributes, size)

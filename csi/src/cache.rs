@@ -210,7 +210,9 @@ impl Cache {
     /// Sets whether removals keep the tenant's directories.
     pub(crate) fn set_keeps_directories(&self, id: &VolumeId, keeps: bool) -> Result<()> {
         const KEEP_DIRECTORIES: &str = "user.fencefs.keep_directories";
-        let (directory, mut value, wanted) = (self.directory(id)?, [0_u8], if keeps { b"1" } else { b"0" });
+        let directory = self.directory(id)?;
+        let mut value = [0_u8];
+        let wanted = if keeps { b"1" } else { b"0" };
         let set = match rustix::fs::fgetxattr(&directory, KEEP_DIRECTORIES, &mut value) {
             Ok(_) if value != *wanted => {
                 rustix::fs::fsetxattr(&directory, KEEP_DIRECTORIES, wanted, XattrFlags::empty())

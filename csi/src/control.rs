@@ -29,7 +29,8 @@ impl<'a> Exchange<'a> {
 
     /// Waits for the next reply.
     pub(crate) fn reply<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let (command, mut line) = (self.command, String::new());
+        let command = self.command;
+        let mut line = String::new();
         self.replies
             .read_line(&mut line)
             .map_err(|e| os_error(format!("fencefs did not answer `{command}`"), e))?;

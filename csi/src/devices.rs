@@ -74,7 +74,8 @@ impl Device {
 
     /// Whether the device has our signature of that type. `false` means that it is blank and unused, and anything else is an error.
     fn is_ours(&self, kind: &str) -> Result<bool> {
-        let (at, listed) = (self.path.display(), run("wipefs", &["--no-act", "--json"], [self])?);
+        let at = self.path.display();
+        let listed = run("wipefs", &["--no-act", "--json"], [self])?;
         let found = match listed.trim() {
             "" => Signatures::default(),
             json => serde_json::from_str(json)
@@ -111,7 +112,8 @@ impl Device {
 
     /// The name of the array that the device is a running member of.
     fn holder(&self) -> Option<PathBuf> {
-        let (major, minor) = (rustix::fs::major(self.number), rustix::fs::minor(self.number));
+        let major = rustix::fs::major(self.number);
+        let minor = rustix::fs::minor(self.number);
         let holder = fs::read_dir(format!("/sys/dev/block/{major}:{minor}/holders")).ok()?.next()?.ok()?;
         Some(Path::new("/dev").join(holder.file_name()))
     }

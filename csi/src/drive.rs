@@ -36,7 +36,8 @@ pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Optio
     let Some(bound) = mount_parent.map(|parent| parent.join(DRIVE)) else { return prepared };
     let failed = |e| os_error(format!("cannot mount the drive at {}", bound.display()), e);
     // A drive that was unmounted or replaced must not stay in use here.
-    let (drive, earlier) = (mounted_at(directory)?, mounted_at(&bound)?);
+    let drive = mounted_at(directory)?;
+    let earlier = mounted_at(&bound)?;
     if earlier.is_none() || earlier != drive {
         unbind(&bound).map_err(failed)?;
         prepared?;
@@ -64,7 +65,8 @@ fn unbind(bound: &Path) -> io::Result<()> {
 }
 
 fn ensure_mounted(directory: &Path, devices: &[PathBuf]) -> Result<()> {
-    let (at, devices) = (directory.display(), Device::all(devices)?);
+    let at = directory.display();
+    let devices = Device::all(devices)?;
     let refused = |why: String| Err(Status::failed_precondition(why));
     let mounted = mounted_at(directory)?;
     if devices.is_empty() {
@@ -98,7 +100,8 @@ fn mount(device: &Device, directory: &Path) -> io::Result<()> {
 /// Deletes the store and its mountpoint once the daemon has ended, and makes `devices` blank again. Other files stay, with their drive.
 pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
     enter_node()?;
-    let (at, devices) = (directory.display(), Device::all(devices)?);
+    let at = directory.display();
+    let devices = Device::all(devices)?;
     let failed = |e| os_error(format!("cannot erase the store in {at}"), e);
     // After a restart of the node, nothing has mounted the drive. It may hold other files.
     if mounted_at(directory)?.is_none()
@@ -106,7 +109,8 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
     {
         mount(&device, directory).map_err(failed)?;
     }
-    let (store, mountpoint) = (directory.join(STORE), mount_parent.unwrap_or(directory).join(MOUNTPOINT));
+    let store = directory.join(STORE);
+    let mountpoint = mount_parent.unwrap_or(directory).join(MOUNTPOINT);
     if devices.is_empty() {
         require_drive(directory, mount_parent.is_some())?;
     }

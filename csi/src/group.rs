@@ -48,7 +48,8 @@ fn grant_one(directory: &OwnedFd, group: u32) -> rustix::io::Result<()> {
 
 /// Walks by descriptor and follows no link, since a pod controls the names. It holds one listing for each level.
 fn grant_below(top: &OwnedFd, group: u32) -> rustix::io::Result<()> {
-    let (mut listings, mut result) = (vec![Dir::read_from(top)?], Ok(()));
+    let mut listings = vec![Dir::read_from(top)?];
+    let mut result = Ok(());
     while let Some(listing) = listings.last_mut() {
         match next_subdirectory(listing)
             .and_then(|found| found.map(|dir| grant_one(&dir, group).and(Dir::new(dir))).transpose())

@@ -105,8 +105,10 @@ impl Parameters {
 
     /// The text whose digest is part of a volume ID. It must not change between versions.
     pub(crate) fn canonical(&self) -> String {
-        let (uid, gid) = (self.uid.unwrap_or(0), self.gid.unwrap_or(0));
-        let (reserve, ttl) = (self.reserve_bytes.unwrap_or(0), self.ttl.as_deref().unwrap_or("none"));
+        let uid = self.uid.unwrap_or(0);
+        let gid = self.gid.unwrap_or(0);
+        let reserve = self.reserve_bytes.unwrap_or(0);
+        let ttl = self.ttl.as_deref().unwrap_or("none");
         let evict = if self.never_evicts { " never" } else { "" };
         format!("{uid} {gid} {:o} {reserve} {ttl}{evict}", self.mode())
     }

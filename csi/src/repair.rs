@@ -22,8 +22,10 @@ const LEAST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs for the life of the process.
 pub(crate) fn watch(driver: &Driver) -> ! {
-    let (mut sub_paths, changes) = (SubPaths::default(), Changes::watch());
-    let (mut of_rebinding, mut of_sub_paths) = (LastingFailures::default(), LastingFailures::default());
+    let mut sub_paths = SubPaths::default();
+    let changes = Changes::watch();
+    let mut of_rebinding = LastingFailures::default();
+    let mut of_sub_paths = LastingFailures::default();
     loop {
         let table = MountTable::read();
         of_rebinding.log(

@@ -76,7 +76,8 @@ struct Call {
 
 impl Call {
     async fn route(self) -> Response<Body> {
-        let (daemon, local) = (&DAEMON_SLOTS, &LOCAL_SLOTS);
+        let daemon = &DAEMON_SLOTS;
+        let local = &LOCAL_SLOTS;
         match self.request.uri().path() {
             "/csi.v1.Identity/GetPluginInfo" => self.run(local, identity::info).await,
             "/csi.v1.Identity/GetPluginCapabilities" => self.run(local, identity::capabilities).await,
@@ -127,8 +128,10 @@ impl<In: Send + 'static, Out: Send + 'static> UnaryService<In> for Handler<In, O
     type Future = Pin<Box<dyn Future<Output = Result<tonic::Response<Out>>> + Send>>;
 
     fn call(&mut self, request: tonic::Request<In>) -> Self::Future {
-        let (driver, method, slots, function) =
-            (Arc::clone(&self.driver), self.method.clone(), self.slots, self.function);
+        let driver = Arc::clone(&self.driver);
+        let method = self.method.clone();
+        let slots = self.slots;
+        let function = self.function;
         Box::pin(async move {
             let slot = slots.acquire().await;
             let work = tokio::task::spawn_blocking(move || {

@@ -20,7 +20,8 @@ impl SubPaths {
     /// Returns a result for each new mount.
     pub(crate) fn protect(&mut self, driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
         let Some(live) = table.store_at(&driver.mountpoint) else { return Vec::new() };
-        let (known, mut results) = (std::mem::take(&mut self.0), Vec::new());
+        let known = std::mem::take(&mut self.0);
+        let mut results = Vec::new();
         for (mount, tenant) in table.inside_tenants(live) {
             let Some(id) = VolumeId::parse(tenant) else { continue };
             let key = (mount.id.clone(), id.to_string());

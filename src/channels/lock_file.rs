@@ -125,7 +125,8 @@ mod tests {
         std::fs::write(store.path().join(layout::LOCK), "").unwrap();
         let mut note = ProgressNote::new(store.path());
         note.set("left by a crash", 1);
-        let (mut limit, mut told) = (StallLimit::new(store.path(), Duration::ZERO), Vec::new());
+        let mut limit = StallLimit::new(store.path(), Duration::ZERO);
+        let mut told = Vec::new();
         let mut is_over = || limit.is_over(&mut |phase, count| told.push(format!("{phase}: {count}")));
         assert!(is_over());
         note.set("keys saved", 7);

@@ -102,7 +102,9 @@ impl Mailbox {
 
     /// The state and its text. The other side may be writing, which shows as [`EMPTY`] or as the state before.
     fn read(&self) -> Result<(u8, Vec<u8>)> {
-        let (mut file, mut state, mut text) = (&self.0, [EMPTY], Vec::new());
+        let mut file = &self.0;
+        let mut state = [EMPTY];
+        let mut text = Vec::new();
         // The state first: the text that belongs to it is complete by then.
         let read = file.read_at(&mut state, 0).and_then(|_| file.seek(SeekFrom::Start(1)));
         read.and_then(|_| file.read_to_end(&mut text))

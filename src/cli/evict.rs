@@ -54,7 +54,8 @@ pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
 
 /// `3 keys evicted: 1 GiB of 2 GiB is used`, and why it is not less.
 fn human(reply: &Evicted) -> String {
-    let (used, quota) = (format_size(reply.used_bytes), format_size(reply.quota_bytes));
+    let used = format_size(reply.used_bytes);
+    let quota = format_size(reply.quota_bytes);
     let note = text_of(&reply.note).map_or(String::new(), |note| format!(" ({note})"));
     format!("{} evicted: {used} of {quota} is used{note}\n", counted(reply.evicted, "key"))
 }

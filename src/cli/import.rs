@@ -166,7 +166,8 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     let update = &mut |phase: &str, count| shown.update(phase, count);
     let words = args.coordinator.clone().unwrap_or_default();
     let coordinator = coordinator::read(words, args.coordinator_file.as_deref())?;
-    let (store, settings) = (mountpoint::resolve_new(&args.store)?, args.settings()?);
+    let store = mountpoint::resolve_new(&args.store)?;
+    let settings = args.settings()?;
     let open = || Removals::open(&args.store, &settings, &coordinator, update);
     let removals = closing::wait(&store, open)?;
     let opened = removals.wait_until_open(update);

@@ -176,7 +176,8 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
         Err(e) if e.kind() == ErrorKind::InvalidSubcommand => return Err(advise_command(&mut root, e)),
         matches => matches?,
     };
-    let (mut kernel_options, mut remount) = (Vec::new(), false);
+    let mut kernel_options = Vec::new();
+    let mut remount = false;
     if let Some(("mount", mount)) = matches.subcommand() {
         let expanded = fstab::expand(&mut root, fstab::given(mount))?;
         (kernel_options, remount) = (expanded.kernel_options, expanded.remount);

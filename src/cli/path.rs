@@ -178,7 +178,8 @@ mod tests {
     use super::*;
 
     fn places(tenant: &str, key: &[u8], epoch: u64) -> RecordPlaces {
-        let (tenant, key) = (Tenant::new(tenant.as_bytes()).unwrap(), Key::new(key).unwrap());
+        let tenant = Tenant::new(tenant.as_bytes()).unwrap();
+        let key = Key::new(key).unwrap();
         RecordPlaces::of(&tenant, &key, Epoch(epoch), Shards::MANY)
     }
 
@@ -205,7 +206,8 @@ mod tests {
         assert_eq!(vectors.len(), 28);
         for vector in vectors {
             let text = |name: &str| vector[name].as_str().unwrap().to_owned();
-            let (tenant, key) = (text("tenant"), text("key"));
+            let tenant = text("tenant");
+            let key = text("key");
             let places = places(&tenant, key.as_bytes(), 3);
             let tenant = Tenant::new(tenant.as_bytes()).unwrap();
             let json = places.json(&tenant, &Key::new(key.as_bytes()).unwrap());

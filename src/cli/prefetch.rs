@@ -74,7 +74,8 @@ struct Prefetched {
 
 /// Prefetches each path in turn, until one ends at a limit.
 pub(super) fn run(args: &PrefetchArgs) -> Result<(), Stop> {
-    let (began, mut bytes_left) = (Instant::now(), args.bytes);
+    let began = Instant::now();
+    let mut bytes_left = args.bytes;
     let mut replies = Vec::new();
     for path in &args.paths {
         let (mount, below) = split_at_mount(path)?;
@@ -96,7 +97,8 @@ pub(super) fn run(args: &PrefetchArgs) -> Result<(), Stop> {
 
 /// The mount that a path is in, and the rest of the path as the control file takes it.
 fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
-    let (path, mounts) = (mountpoint::resolve(path)?, mountinfo::read()?);
+    let path = mountpoint::resolve(path)?;
+    let mounts = mountinfo::read()?;
     let is_mount = |dir: &&Path| mountinfo::topmost(&mounts, dir).is_some_and(|mount| mount.is_fencefs());
     // Where there is none, opening the control file says what the path is instead.
     let mount = path.ancestors().find(is_mount).unwrap_or(&path);
@@ -106,8 +108,10 @@ fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
 }
 
 fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
-    let (mut control, mut shown) = (ControlClient::open(mount, ANSWER_WAIT)?, Progress::new());
-    let (mut reply, mut pause) = (control.ask::<Prefetched>(line)?, Duration::from_millis(1));
+    let mut control = ControlClient::open(mount, ANSWER_WAIT)?;
+    let mut shown = Progress::new();
+    let mut reply = control.ask::<Prefetched>(line)?;
+    let mut pause = Duration::from_millis(1);
     while reply.state == "running" {
         shown.update("prefetching", reply.keys);
         std::thread::sleep(pause);
@@ -119,7 +123,9 @@ fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
 
 fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), Stop> {
     let sum = |count: fn(&Prefetched) -> u64| replies.iter().map(|reply| count(reply)).sum::<u64>();
-    let (keys, bytes, errors) = (sum(|it| it.keys), sum(|it| it.bytes), sum(|it| it.errors));
+    let keys = sum(|it| it.keys);
+    let bytes = sum(|it| it.bytes);
+    let errors = sum(|it| it.errors);
     let state = replies.last().map_or("", |reply| &reply.state);
     print(if is_json {
         let all = json!({"ok": errors == 0, "state": state, "keys": keys, "bytes": bytes, "errors": errors});

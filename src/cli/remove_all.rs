@@ -135,7 +135,8 @@ fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
         None => format!(" after {STALL_WAIT:?} without progress"),
     };
     let id = last.id.as_ref().map_or(String::new(), |id| format!(" (id {id})"));
-    let (generation, at) = (last.generation, shell_word(&args.mountpoint));
+    let generation = last.generation;
+    let at = shell_word(&args.mountpoint);
     format!(
         "request {generation}{id} is durable, and not complete{waited}; it continues, also after a restart: fencefs \
          requests {at} shows its progress, and fencefs retry {at} retries a failure of this host now"
@@ -197,17 +198,21 @@ fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
 /// Asks until the request is complete or the time is over; the last answer. On a stream of its own: the one that asked
 /// for the removal is told of each end of an attempt, between the answers to other questions.
 fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Result<Reply<RemovalRequest>> {
-    let (limit, mut since) = (args.timeout.unwrap_or(STALL_WAIT), Instant::now());
+    let limit = args.timeout.unwrap_or(STALL_WAIT);
+    let mut since = Instant::now();
     let left = |since: Instant| limit.saturating_sub(since.elapsed()).max(LEAST_WAIT);
     let mut control = open_control(args, left(since))?;
     let generation @ 1.. = asked.generation else {
         return Err(Error::new(Kind::Corrupt, "the daemon's reply has no generation number"));
     };
     let mut progress = progress_of(scope, args);
-    let (mut told, mut last, mut was_silent) = (None, asked.clone(), false);
+    let mut told = None;
+    let mut last = asked.clone();
+    let mut was_silent = false;
     loop {
         let began = Instant::now();
-        let (query, time_left) = (format!("query generation={generation}"), left(since));
+        let query = format!("query generation={generation}");
+        let time_left = left(since);
         // Once this host has done its part, whatever the daemon works on belongs to another request.
         let is_at_work = args.timeout.is_none() && last.state != "applied";
         let mut advances = || is_at_work && progress.advances();

@@ -159,7 +159,8 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry, wait: Dur
             return Ok(());
         }
         if began.elapsed() >= wait {
-            let (at, by) = (mount.mountpoint.display(), containers::describe(&volumes));
+            let at = mount.mountpoint.display();
+            let by = containers::describe(&volumes);
             let sentence = format!(
                 "cannot unmount {at}: in use by {by} (stop the container first; a reload changes most options without unmounting)"
             );
@@ -182,7 +183,8 @@ fn require_closed(
     processes: &[OtherProcess],
     timeout: Option<Duration>,
 ) -> Result<()> {
-    let (at, store) = (mount.mountpoint.display(), mount.source.display());
+    let at = mount.mountpoint.display();
+    let store = mount.source.display();
     if !closed(&mount.source, timeout)? {
         let why = match &held_as(mounts, mount, Relation::Inherited)[..] {
             [] => "its disk may be slow, or a container that cannot be seen from here still holds the mount"
@@ -221,7 +223,8 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
     }
     // Before the mount there is judged: it may be the disk that the store has for itself.
     if let Some(mount) = mounts.iter().rev().find(|m| m.is_fencefs() && m.source == place) {
-        let (at, word) = (mount.mountpoint.display(), shell_word(&mount.mountpoint));
+        let at = mount.mountpoint.display();
+        let word = shell_word(&mount.mountpoint);
         let sentence = format!("{what}: this is a store, which is mounted at {at} (fencefs umount {word})");
         return Err(Error::new(Kind::NotFound, sentence));
     }
@@ -243,7 +246,8 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
 /// Unmounts. What earlier commands of fencefs have left behind there is waited for: nobody else can end it, and the daemon will.
 fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
     let began = Instant::now();
-    let (mut refusal, mut feed_deadline) = (None, None);
+    let mut refusal = None;
+    let mut feed_deadline = None;
     loop {
         match mountpoint::unmount(place) {
             Err(e) if e.kind() == Kind::Busy => {}
@@ -280,7 +284,8 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
             .to_owned(),
         holders => format!("in use by {}", holders::describe(holders)),
     };
-    let (at, word) = (place.display(), shell_word(place));
+    let at = place.display();
+    let word = shell_word(place);
     let then = if holders.is_empty() && is_asked { "try again" } else { "stop using it" };
     let sentence = format!("cannot unmount {at}: {by} ({then}, or detach now: fencefs umount --lazy {word})");
     Error::new(Kind::Busy, sentence)
@@ -289,7 +294,9 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
 /// Waits until nobody holds the store's lock; true where that cannot be seen. Gives up after `timeout`, or without one when
 /// the daemon stops making progress.
 fn closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
-    let (began, mut limit, mut shown) = (Instant::now(), StallLimit::new(store, STALL_WAIT), Progress::new());
+    let began = Instant::now();
+    let mut limit = StallLimit::new(store, STALL_WAIT);
+    let mut shown = Progress::new();
     while lock_file::is_free(store)? == Some(false) {
         let has_stalled = limit.is_over(&mut |phase, count| shown.update(phase, count));
         if timeout.map_or(has_stalled, |timeout| began.elapsed() >= timeout) {

@@ -84,7 +84,8 @@ impl TenantsFile {
             let table =
                 table.ok_or_else(|| refused(format!("{name:?} is not a tenant's table ({SYNTAX})")))?;
             let tenant = Tenant::new(name.as_bytes()).map_err(|e| file.at_line(line, e))?;
-            let (mut settings, mut limits_line) = (DeclaredSettings::default(), line);
+            let mut settings = DeclaredSettings::default();
+            let mut limits_line = line;
             for (span, key, value) in in_order(table) {
                 let line = line_of(span);
                 let set = match value.get_ref() {

@@ -148,7 +148,8 @@ pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
 /// and nothing here.
 pub fn parse_duration(text: &str) -> Result<Duration> {
     let text = typed(text);
-    let (mut sum, mut rest) = (0_u64, text);
+    let mut sum = 0_u64;
+    let mut rest = text;
     loop {
         let (number, tail) = split_number("duration", rest).map_err(|_| not_number("duration", text))?;
         let next = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());

@@ -209,7 +209,8 @@ impl Agent {
         let running = Arc::clone(&agent);
         spawn("fencefs-removals", move || running.run())?;
         if agent.ledger.poll_every().is_some() {
-            let (agent, ledger) = (Arc::downgrade(&agent), Arc::clone(&agent.ledger));
+            let ledger = Arc::clone(&agent.ledger);
+            let agent = Arc::downgrade(&agent);
             spawn("fencefs-heard", move || watch(&agent, &*ledger))?;
         }
         Ok(agent)
@@ -729,7 +730,8 @@ mod tests {
 
     #[test]
     fn a_failed_removal_waits_longer_each_time_and_holds_up_no_other() {
-        let (a, b) = (pending("a"), pending("b"));
+        let a = pending("a");
+        let b = pending("b");
         let mut work = Work::default();
         let mut pauses = Vec::new();
         for _ in 0..3 {
@@ -775,7 +777,8 @@ mod tests {
 
     #[test]
     fn a_global_removal_is_alone() {
-        let (a, b) = (pending("a"), pending("b"));
+        let a = pending("a");
+        let b = pending("b");
         let all = Pending { scope: Scope::Global, generation: Generation(2), mode: Mode::Physical };
         let mut work = Work::default();
         let now = Instant::now();

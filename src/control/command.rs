@@ -296,7 +296,8 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
                 return if is_of_store { Ok(Line::QuotaShare(percent)) } else { Err(share_of_tenant()) };
             }
             let value = |name| words.get(name).map(quota_value).transpose();
-            let (bytes, reserve) = (value("bytes")?, value("reserve")?);
+            let bytes = value("bytes")?;
+            let reserve = value("reserve")?;
             let ttl = words.get("ttl").map(ttl_value).transpose()?;
             let tenant = words.get("tenant").map(tenant).transpose()?;
             let evict = words.get("evict").map(str::parse).transpose()?;

@@ -181,7 +181,8 @@ pub(super) fn remove_all(
 
 fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> Result<Map<String, Value>> {
     asker.must_administer()?;
-    let (store, prefetcher) = (removals.store(), &removals.prefetcher);
+    let store = removals.store();
+    let prefetcher = &removals.prefetcher;
     let is_visible = || asker.tenant.as_ref().is_none_or(|tenant| prefetcher.is_within(tenant));
     match action {
         PrefetchAction::Start { path, bounds } => {
@@ -344,7 +345,8 @@ mod tests {
     #[test]
     fn a_wrong_count_is_found_and_named() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, settings) = (dir.path().join("store"), StoreSettings::default());
+        let root = dir.path().join("store");
+        let settings = StoreSettings::default();
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let facts = MountFacts { passthrough: false, unlinked_bytes: 0, tells_clients_apart: true };
         let ask = |asker: &Requester| execute(&removals, facts, asker, &Command::Check);
@@ -370,7 +372,8 @@ mod tests {
             return eprintln!("skipped: needs root");
         }
         let dir = tempfile::tempdir().unwrap();
-        let (root, settings) = (dir.path().join("store"), StoreSettings::default());
+        let root = dir.path().join("store");
+        let settings = StoreSettings::default();
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let facts = MountFacts { passthrough: false, unlinked_bytes: 0, tells_clients_apart: true };
         for (name, uid) in [(b"ta", 1502), (b"tb", 1503)] {
@@ -405,7 +408,8 @@ mod tests {
     #[test]
     fn a_quota_of_nothing_names_the_line_that_evicts_everything() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, settings) = (dir.path().join("store"), StoreSettings::default());
+        let root = dir.path().join("store");
+        let settings = StoreSettings::default();
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let asker = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
         let refused = quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None, None));

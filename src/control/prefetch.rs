@@ -82,7 +82,8 @@ impl Prefetcher {
             return Err(Error::new(Kind::Busy, sentence));
         }
         let limit_bytes = bounds.bytes.map_or_else(|| available_memory_bytes().map(|bytes| bytes / 2), Ok)?;
-        let ((stop, stopped), now) = (channel(), Instant::now());
+        let (stop, stopped) = channel();
+        let now = Instant::now();
         let mut reader = PacedReader {
             store: Arc::clone(store),
             progress: Arc::clone(&self.progress),

@@ -507,7 +507,8 @@ fn reached<T>(
     progress: &mut dyn FnMut(&str, u64),
     mut ask: impl FnMut(&mut dyn FnMut(&str, u64)) -> Result<T>,
 ) -> Result<T> {
-    let (began, mut logged) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut logged = String::new();
     loop {
         let why = match ask(progress) {
             Err(e) if e.kind() == Kind::Unreachable => e.to_string(),
@@ -587,7 +588,8 @@ mod tests {
         };
         // The first acceptance lasts until it is released.
         let [is_hiding, is_released] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
-        let (hiding, released) = (Arc::clone(&is_hiding), Arc::clone(&is_released));
+        let hiding = Arc::clone(&is_hiding);
+        let released = Arc::clone(&is_released);
         removals.store().on_accepted(Arc::new(move || {
             hiding.swap(true, Ordering::SeqCst) || wait_until(|| released.load(Ordering::SeqCst))
         }));
@@ -666,7 +668,8 @@ mod tests {
     fn a_coordinator_that_is_silent_again_keeps_no_store_from_opening() {
         let Some(server) = EtcdServer::shared() else { return };
         let direct = server.settings();
-        let (pass, silent) = (passing_on(server), Arc::new(AtomicBool::new(false)));
+        let pass = passing_on(server);
+        let silent = Arc::new(AtomicBool::new(false));
         // The whole key, between its quotes: a start also looks for fleets below it.
         let floors = format!("\"{}\"", STANDARD.encode(format!("{}/floor/", direct.prefix)));
         let is_silent = Arc::clone(&silent);

@@ -86,8 +86,9 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         Some(tenant) => store.reporter().status_of(tenant)?,
         None => store.reporter().status(),
     };
-    let (counts, disk, steps) =
-        (store.reporter().tenant_counts(&of_store), store.disk_check().disk_status(), long_step::advancing());
+    let counts = store.reporter().tenant_counts(&of_store);
+    let disk = store.disk_check().disk_status();
+    let steps = long_step::advancing();
     let (directories, directory_bytes) = directories(&counts);
     let names = of_store.tenants.iter().map(|tenant| tenant.name.as_str());
     let busy = names.filter(|name| steps.iter().any(|it| it.is_for(name)));
@@ -236,7 +237,8 @@ fn directories(counts: &[TenantCounts]) -> (u64, u64) {
 
 /// How the coordinator is, and who takes part, as last heard.
 fn fleet_health(removals: &Removals) -> FleetHealth {
-    let (trouble, census) = (removals.trouble(), removals.census());
+    let trouble = removals.trouble();
+    let census = removals.census();
     FleetHealth {
         coordinator_state: Some(trouble.as_ref().map_or("ready", Trouble::word).to_owned()),
         coordinator_error_ms: trouble.as_ref().map(|trouble| trouble.since_ms),
@@ -371,7 +373,8 @@ pub fn pending(pending: &Pending) -> Map<String, Value> {
 
 /// The metrics, in the Prometheus text format; for a tenant's own control directory without those of others.
 pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> String {
-    let (mut status, counters) = (removals.store().reporter().status(), &removals.store().counters);
+    let mut status = removals.store().reporter().status();
+    let counters = &removals.store().counters;
     let (directories, directory_bytes) = directories(&removals.store().reporter().tenant_counts(&status));
     status.tenants.retain(|t| tenant.is_none_or(|own| t.name == own.as_str()));
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);

@@ -66,7 +66,8 @@ impl RequestTimes {
     }
 
     fn record(&self, operation: Operation, took: Duration) {
-        let (histogram, nanoseconds) = (&self.0[operation as usize], took.as_nanos() as u64);
+        let histogram = &self.0[operation as usize];
+        let nanoseconds = took.as_nanos() as u64;
         let bucket = BOUNDS.iter().take_while(|bound| nanoseconds > *bound * 1000).count();
         histogram.buckets[bucket].fetch_add(1, Ordering::Relaxed);
         histogram.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn buckets_are_cumulative_and_include_their_bound() {
-        let (times, mut metrics) = (RequestTimes::default(), Metrics::default());
+        let times = RequestTimes::default();
+        let mut metrics = Metrics::default();
         for micros in [100, 101, 20_000_000] {
             times.record(Operation::Rename, Duration::from_micros(micros));
         }

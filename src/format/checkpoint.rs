@@ -252,7 +252,8 @@ fn u64_of(rest: &mut &[u8]) -> Result<u64> {
 fn tenant_of(rest: &mut &[u8]) -> Result<TenantPart> {
     let [length] = array(rest)?;
     let tenant = Tenant::new(take(rest, length.into())?).map_err(|_| bad("it names no valid tenant"))?;
-    let (epoch, shards) = (Epoch(u64_of(rest)?), u32_of(rest)?);
+    let epoch = Epoch(u64_of(rest)?);
+    let shards = u32_of(rest)?;
     Ok(TenantPart { tenant, epoch, shards, keys: u64_of(rest)?, bytes: u64_of(rest)? })
 }
 
@@ -315,7 +316,8 @@ fn fields_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<C
         return Err(bad("one of its entries has unknown flags"));
     }
     let length = array(rest).map(u16::from_le_bytes)?;
-    let (blocks, cookie) = (u64_of(rest)?, u64_of(rest)?);
+    let blocks = u64_of(rest)?;
+    let cookie = u64_of(rest)?;
     let (directory, heat, handle) = if is_dir {
         (Some(directory_of(rest, flags & RECORDED != 0)?), 0, &[][..])
     } else {
@@ -359,7 +361,8 @@ fn preface_of<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
         stop: u128::from_le_bytes(array(rest)?),
     };
     let data = if handles { handle_of(rest)? } else { &[] };
-    let (tenants, entries) = (u32_of(rest)?, u64_of(rest)?);
+    let tenants = u32_of(rest)?;
+    let entries = u64_of(rest)?;
     Ok((Preface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles }, data, tenants))
 }
 
@@ -458,7 +461,8 @@ impl<R: Read> Reader<R> {
 impl Piece {
     /// The entries, in their order, and whether each is unverified.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<(CheckpointEntry<'_>, bool)>> {
-        let (mut rest, mut directories) = (&*self.bytes, self.directories.clone());
+        let mut rest = &*self.bytes;
+        let mut directories = self.directories.clone();
         (0..self.entries).map(move |_| {
             let is_unverified = rest.get(FLAGS_AT).is_some_and(|flags| flags & UNVERIFIED != 0);
             Ok((entry_of(&mut rest, &mut directories)?, is_unverified))
@@ -487,7 +491,8 @@ impl<'a> Checkpoint<'a> {
 
     /// The entries, in their order.
     pub fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'a>>> + use<'a> {
-        let (mut rest, mut directories) = (self.rest, Directories::of(&self.tenants, self.handles));
+        let mut rest = self.rest;
+        let mut directories = Directories::of(&self.tenants, self.handles);
         (0..self.entries).map(move |_| entry_of(&mut rest, &mut directories))
     }
 }
@@ -545,7 +550,8 @@ mod tests {
 
     /// The number of entries, if [`Reader`] accepts the file. They must be those that [`Checkpoint::decode`] finds.
     fn read_in_pieces(bytes: &[u8]) -> Result<usize> {
-        let (mut reader, mut pieces) = (Reader::new(bytes)?, Vec::new());
+        let mut reader = Reader::new(bytes)?;
+        let mut pieces = Vec::new();
         while let Some(piece) = reader.piece(2, |_, _| Ok(()))? {
             pieces.push(piece);
         }

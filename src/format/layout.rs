@@ -73,7 +73,8 @@ impl Shards {
 
     /// The directories that lead to a digest's record, one in the other.
     pub fn levels(self, digest: Digest) -> [String; 2] {
-        let (number, digits) = (self.of(digest), self.digits());
+        let number = self.of(digest);
+        let digits = self.digits();
         [number >> self.level_bits, number & ((1 << self.level_bits) - 1)]
             .map(|level| format!("{level:0digits$x}"))
     }

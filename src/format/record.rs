@@ -59,7 +59,8 @@ pub struct Record {
 impl Record {
     /// Packs the attribute. Longer than [`MAX_XATTR_BYTES`] is [`Kind::NameTooLong`].
     pub fn encode(&self) -> Result<Vec<u8>> {
-        let (tenant, key) = (self.tenant.as_str().as_bytes(), self.key.as_bytes());
+        let tenant = self.tenant.as_str().as_bytes();
+        let key = self.key.as_bytes();
         let origin = self.origin.as_ref().map_or(&[][..], |k| k.as_bytes());
         let mut out = Vec::with_capacity(HEAD_BYTES + 11 + tenant.len() + key.len() + origin.len());
         let flag = |on: bool, bit: u8| if on { bit } else { 0 };

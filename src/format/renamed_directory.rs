@@ -71,7 +71,9 @@ impl Move {
 impl DirectoryRename {
     /// The moves that are not complete, in order.
     pub fn moves(&self) -> Result<Vec<Move>> {
-        let (a, b, parking) = (&self.from, &self.to, &Key::new(PARKING)?);
+        let a = &self.from;
+        let b = &self.to;
+        let parking = &Key::new(PARKING)?;
         let all: &[_] = match self.target {
             Target::Replaced => &[(a, b, true)],
             Target::ExchangedDirectory => &[(a, parking, true), (b, a, true), (parking, b, true)],
@@ -91,7 +93,8 @@ impl DirectoryRename {
             Target::ExchangedDirectory => &[0, 0, 1, self.moves_done],
             Target::ExchangedValue => &[0, 0, 2, self.moves_done],
         };
-        let (from, to) = (self.from.as_bytes(), self.to.as_bytes());
+        let from = self.from.as_bytes();
+        let to = self.to.as_bytes();
         [head, &(from.len() as u16).to_le_bytes(), from, to].concat()
     }
 
@@ -139,7 +142,8 @@ mod tests {
             (Target::ExchangedDirectory, 2, b"\0\0\x01\x02\x03\0a/bc"),
             (Target::ExchangedValue, 1, b"\0\0\x02\x01\x03\0a/bc"),
         ] {
-            let (from, to) = (Key::new(&b"a/b"[..]).unwrap(), Key::new(&b"c"[..]).unwrap());
+            let from = Key::new(&b"a/b"[..]).unwrap();
+            let to = Key::new(&b"c"[..]).unwrap();
             let rename = DirectoryRename { from, to, target, moves_done };
             assert_eq!(rename.encode(), packed);
             assert_eq!(DirectoryRename::decode(packed).unwrap(), rename);

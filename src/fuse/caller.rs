@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_reused_thread_number_is_not_taken_for_its_old_process() {
-        let (processes, me) = (Processes::default(), Caller::new(0, 0, std::process::id()));
+        let processes = Processes::default();
+        let me = Caller::new(0, 0, std::process::id());
         let info = ThreadInfo::of(process::parent(me.tid).unwrap());
         processes
             .remember(me, Thread { info, since: Instant::now(), request: 1, ancestors: None, uid: None });
@@ -187,7 +188,8 @@ mod tests {
     #[test]
     fn a_kept_descriptor_shows_that_its_writer_was_killed() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let (processes, who) = (Processes::default(), Caller::new(0, 0, child.id()));
+        let processes = Processes::default();
+        let who = Caller::new(0, 0, child.id());
         assert_eq!(processes.closer(who).signal(), None);
         assert_eq!(processes.writers.lock().len(), 1);
         child.kill().unwrap();

@@ -101,7 +101,8 @@ impl LockedDirs {
         if !self.has_retries.load(Ordering::Acquire) {
             return None;
         }
-        let (mut retries, now) = (self.retries.lock(), Instant::now());
+        let mut retries = self.retries.lock();
+        let now = Instant::now();
         retries.retain(|_, retry| now < retry.until);
         self.has_retries.store(!retries.is_empty(), Ordering::Release);
         change(&mut retries)

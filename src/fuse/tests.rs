@@ -22,7 +22,8 @@ const LONG: Duration = Duration::from_secs(60);
 /// A filesystem that no kernel knows of, with nothing going on by itself.
 pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    let (path, settings) = (dir.path().join("store"), StoreSettings::default());
+    let path = dir.path().join("store");
+    let settings = StoreSettings::default();
     let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
     removals.store().lifecycle().stop_keeper();
     let top = removals.store().tree().tenant_node(&Tenant::default_tenant()).unwrap();

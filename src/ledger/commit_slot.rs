@@ -22,7 +22,8 @@ const CHECKSUM: std::ops::Range<usize> = 112..128;
 /// Makes redb choose the newest commit where the flags name an older one.
 pub(super) fn follow_newest(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS] & SECOND_IS_PRIMARY);
-    let (named, other) = (slot(header, primary), slot(header, primary ^ 1));
+    let named = slot(header, primary);
+    let other = slot(header, primary ^ 1);
     if whole(named) && whole(other) && transaction_id(other) > transaction_id(named) {
         header[FLAGS] &= !TWO_PHASE_COMMIT;
     }

@@ -100,7 +100,8 @@ impl Ledger for LocalLedger {
             if let Some(id) = id {
                 tx.open_table(tables::IDS)?.insert(id, generation.0)?;
             }
-            let (scope, id) = (scope.clone(), id.map(ToOwned::to_owned));
+            let scope = scope.clone();
+            let id = id.map(ToOwned::to_owned);
             let request = Request::made(generation, scope, mode, id, targets(tx)?, now_ms());
             RequestTables::of(tx)?.put(&request)?;
             drop_oldest(tx, self.kept)?;
@@ -266,7 +267,8 @@ impl<'tx> RequestTables<'tx> {
     }
 
     fn put(&mut self, request: &Request) -> Result<()> {
-        let (generation, text) = (request.generation.0, row::of_request(request));
+        let generation = request.generation.0;
+        let text = row::of_request(request);
         if request.state == RequestState::Complete {
             self.waiting.remove(generation)?;
             self.complete.insert(generation, text.as_str())?;

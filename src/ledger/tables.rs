@@ -133,7 +133,8 @@ pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> 
         let entry = identity.get(name)?.ok_or_else(|| corrupt(format!("it has no {name}")))?;
         Ok(entry.value().to_owned())
     };
-    let (format, owner) = (text("format")?, text("storage")?);
+    let format = text("format")?;
+    let owner = text("storage")?;
     if format != FORMAT {
         return Err(corrupt(format!(
             "it has format {format}, written by a newer fencefs; this one supports {FORMAT}"

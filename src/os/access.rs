@@ -56,7 +56,8 @@ impl Credentials {
     /// The same for a request that may have come through an idmapped mount.
     pub(crate) fn through(mapping: Option<Mapping>, uid: u32, gid: u32, tid: u32) -> Credentials {
         let status = ThreadStatus::of(tid);
-        let (groups, effective) = (status.numbers("Groups"), status.mask("CapEff"));
+        let groups = status.numbers("Groups");
+        let effective = status.mask("CapEff");
         let capabilities = match &mapping {
             None if uid == 0 => effective.unwrap_or(u64::MAX),
             Some(mapping) if mapping.users.on_files(uid) == 0 => effective.unwrap_or(0),

@@ -58,7 +58,8 @@ impl Clients {
     /// Refuses one more open file where so few descriptors are free that they are for others: EMFILE.
     pub(crate) fn may_open(&self, who: Client, free: u64) -> Result<()> {
         let has = |counts: &HashMap<u32, u64>, of| counts.get(&of).copied().unwrap_or(0);
-        let (by_process, by_user) = (has(&self.processes, who.process), has(&self.users, who.uid));
+        let by_process = has(&self.processes, who.process);
+        let by_user = has(&self.users, who.uid);
         let holder = if who.process != 0 && by_process > free.saturating_mul(limits::OPEN_OF_PROGRAM) {
             format!("process {} has {by_process}", who.process)
         } else if by_user > free.saturating_mul(limits::OPEN_OF_USER) {
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn whoever_has_most_open_leaves_some_to_the_others() {
-        let (mut clients, mut open) = (Clients::default(), Vec::new());
+        let mut clients = Clients::default();
+        let mut open = Vec::new();
         let who = |uid, n: u32| Client { uid, process: 1 + n };
         // Opens for as long as it may, of 20,000 descriptors; how many it has.
         let mut open_all = |who| {

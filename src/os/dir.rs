@@ -262,7 +262,8 @@ impl Dir {
             RenameHow::NoReplace => RenameFlags::NOREPLACE,
             RenameHow::Exchange => RenameFlags::EXCHANGE,
         };
-        let (name, to_name) = (name.as_ref(), to_name.as_ref());
+        let name = name.as_ref();
+        let to_name = to_name.as_ref();
         let [old, new] = [name, to_name].map(OsStr::from_bytes);
         rustix::fs::renameat_with(&self.0, old, &to.0, new, flags).map_err(|e| {
             Error::os(format!("cannot rename {} to {}", self.path_of(name), to.path_of(to_name)), e)

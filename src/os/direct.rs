@@ -161,7 +161,8 @@ pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<AlignedBuffer> {
     crate::at_once::blocks("a direct read");
-    let (mut buffer, head) = (AlignedBuffer::new(offset, length)?, within_block(offset));
+    let mut buffer = AlignedBuffer::new(offset, length)?;
+    let head = within_block(offset);
     let first = buffer.content.start - head;
     let blocks = buffer.part(first..first + (head + length).next_multiple_of(BLOCK));
     let mut direct = reopen(file, OFlags::RDONLY);
@@ -221,16 +222,20 @@ mod tests {
 
     #[test]
     fn any_offset_and_length_reads_back() {
-        let (file, mut expected, mut random) = (tempfile::tempfile().unwrap(), Vec::new(), Random(35));
+        let file = tempfile::tempfile().unwrap();
+        let mut expected = Vec::new();
+        let mut random = Random(35);
         for round in 0..200_u8 {
             let mut near_a_block =
                 |blocks| (random.below(blocks) * BLOCK + random.below(3)).saturating_sub(1);
-            let (at, length) = (near_a_block(8), near_a_block(4).max(1));
+            let at = near_a_block(8);
+            let length = near_a_block(4).max(1);
             let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8 ^ round).collect();
             write_all_at(&file, &WriteBuffer::copy_of(&data, at as u64).unwrap(), at as u64).unwrap();
             expected.resize(expected.len().max(at + length), 0);
             expected[at..at + length].copy_from_slice(&data);
-            let (at, length) = (near_a_block(14), near_a_block(4));
+            let at = near_a_block(14);
+            let length = near_a_block(4);
             let within = at.min(expected.len())..(at + length).min(expected.len());
             assert!(*read_at(&file, at as u64, length).unwrap() == expected[within], "round {round}");
         }

@@ -60,7 +60,8 @@ impl Timespec {
             Ok(d) => Timespec { sec: d.as_secs() as i64, nsec: d.subsec_nanos() },
             Err(e) => {
                 let d = e.duration();
-                let (sec, nsec) = (0_i64.saturating_sub_unsigned(d.as_secs()), d.subsec_nanos());
+                let sec = 0_i64.saturating_sub_unsigned(d.as_secs());
+                let nsec = d.subsec_nanos();
                 if nsec == 0 {
                     Timespec { sec, nsec }
                 } else {
@@ -333,7 +334,8 @@ pub fn seek_hole(fd: impl AsFd, what: Hole, offset: u64) -> Result<u64> {
 pub fn copy_range(from: &File, from_offset: u64, to: &File, to_offset: u64, length: usize) -> Result<usize> {
     crate::at_once::blocks("copy");
     call!("copy");
-    let (mut a, mut b) = (from_offset, to_offset);
+    let mut a = from_offset;
+    let mut b = to_offset;
     rustix::fs::copy_file_range(from, Some(&mut a), to, Some(&mut b), length)
         .map_err(|e| failed("cannot copy a range to", to, e))
 }

@@ -142,7 +142,8 @@ impl Handles {
 impl Raw {
     #[expect(unsafe_code, reason = "rustix does not have this call")]
     fn of(file: impl AsFd) -> Option<Self> {
-        let (mut raw, mut mount) = (Raw { length: LONG_BYTES as u32, kind: 0, bytes: [0; LONG_BYTES] }, 0);
+        let mut raw = Raw { length: LONG_BYTES as u32, kind: 0, bytes: [0; LONG_BYTES] };
+        let mut mount = 0;
         let file = file.as_fd().as_raw_fd();
         // SAFETY: the path is a string that ends, the handle has room for `length` bytes, and the mount's number is an integer.
         let done = unsafe {

@@ -57,7 +57,8 @@ impl Container {
         if users.metadata().ok()?.ino() == std::fs::metadata("/proc/self/ns/user").ok()?.ino() {
             return None;
         }
-        let (mut creator, mut id) = (UNKNOWN_ID, 0_u64);
+        let mut creator = UNKNOWN_ID;
+        let mut id = 0_u64;
         // SAFETY: NS_GET_OWNER_UID writes one uid_t and NS_GET_MNTNS_ID one u64, each to a variable of that type.
         let is_answered = unsafe {
             libc::ioctl(users.as_raw_fd(), libc::NS_GET_OWNER_UID, &raw mut creator) == 0
@@ -88,8 +89,8 @@ impl Container {
 
     #[expect(unsafe_code, reason = "rustix does not have listmount(2)")]
     fn mounts(self) -> Option<Vec<u64>> {
-        let (request, mut ids) =
-            (self.request(i64::from(LSMT_ROOT).cast_unsigned(), 0), vec![0_u64; MOST_MOUNTS]);
+        let request = self.request(i64::from(LSMT_ROOT).cast_unsigned(), 0);
+        let mut ids = vec![0_u64; MOST_MOUNTS];
         // SAFETY: listmount reads the request, and writes at most the given number of IDs.
         let count =
             unsafe { libc::syscall(__NR_listmount as _, &raw const request, ids.as_mut_ptr(), ids.len(), 0) };

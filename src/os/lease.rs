@@ -98,7 +98,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let edits = File::options().read(true).write(true).create_new(true).open(&path).unwrap();
-        let (first, second) = (File::open(&path).unwrap(), File::open(&path).unwrap());
+        let first = File::open(&path).unwrap();
+        let second = File::open(&path).unwrap();
         for reads in [&first, &second] {
             assert!(lock_range(reads, RangeLock::Shared, 10, 5).unwrap());
         }

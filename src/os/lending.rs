@@ -81,7 +81,8 @@ impl Users {
         };
         // SAFETY: the path is a string that ends, and the kernel reads only the given size of `attr`.
         let done = unsafe {
-            let (tree, flags) = (tree.as_raw_fd(), libc::AT_EMPTY_PATH);
+            let tree = tree.as_raw_fd();
+            let flags = libc::AT_EMPTY_PATH;
             libc::syscall(
                 libc::SYS_mount_setattr,
                 tree,
@@ -145,7 +146,8 @@ mod tests {
 
     #[test]
     fn only_a_file_of_another_user_is_denied_a_lease() {
-        let (file, before) = (tempfile::tempfile().unwrap(), capabilities(None).unwrap());
+        let file = tempfile::tempfile().unwrap();
+        let before = capabilities(None).unwrap();
         assert!(!is_denied_a_lease(&file).unwrap());
         if crate::os::privileges::is_root() {
             crate::os::chown(&file, Some(1234), None).unwrap();

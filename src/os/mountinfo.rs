@@ -95,10 +95,13 @@ pub(crate) fn parse(text: &[u8]) -> Vec<MountEntry> {
 fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|b| *b == b' ');
     let mut text = || std::str::from_utf8(fields.next()?).ok();
-    let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
+    let id = text()?.parse().ok()?;
+    let parent = text()?.parse().ok()?;
     let device = text()?;
     let (major, minor) = device.split_once(':')?;
-    let (root, mountpoint, options) = (fields.next()?, fields.next()?, fields.next()?);
+    let root = fields.next()?;
+    let mountpoint = fields.next()?;
+    let options = fields.next()?;
     let tags: Vec<_> =
         fields.by_ref().take_while(|field| *field != b"-").map(String::from_utf8_lossy).collect();
     let fstype = unescape(fields.next()?);

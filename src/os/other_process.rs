@@ -44,7 +44,8 @@ impl OtherProcess {
 
     /// Waits at most `wait` until the process and all of its threads have ended, and returns whether they have.
     pub(crate) fn has_ended(&self, wait: Duration) -> bool {
-        let (mut polled, wait) = ([PollFd::new(&self.pidfd, PollFlags::IN)], wait.try_into().ok());
+        let mut polled = [PollFd::new(&self.pidfd, PollFlags::IN)];
+        let wait = wait.try_into().ok();
         rustix::io::retry_on_intr(|| poll(&mut polled, wait.as_ref())).is_ok_and(|ready| ready > 0)
     }
 

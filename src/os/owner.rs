@@ -32,7 +32,8 @@ pub(super) fn as_owner<T>(file: impl AsFd, mut call: impl FnMut() -> Result<T>) 
 pub(super) fn widened<T>(file: impl AsFd, call: impl FnOnce() -> Result<T>) -> Result<T> {
     let _alone = MODES.write();
     let stat = rustix::fs::fstat(&file)?;
-    let (mode, needed) = (Mode::from_raw_mode(stat.st_mode), Mode::RUSR | Mode::WUSR);
+    let mode = Mode::from_raw_mode(stat.st_mode);
+    let needed = Mode::RUSR | Mode::WUSR;
     let is_own_file = stat.st_uid == rustix::process::geteuid().as_raw()
         && FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     if !is_own_file || mode.contains(needed) {

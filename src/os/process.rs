@@ -175,7 +175,8 @@ impl Closer {
     fn fate(&self) -> ThreadExit {
         let is_dying = self.has_memory == Some(false);
         let Some(stat) = is_dying.then(|| Stat::of(self.tid)).flatten() else { return ThreadExit::Ordinary };
-        let (flags, signal) = (stat.field(9).unwrap_or(0), (stat.field(52).unwrap_or(0) & 0x7f) as i32);
+        let flags = stat.field(9).unwrap_or(0);
+        let signal = (stat.field(52).unwrap_or(0) & 0x7f) as i32;
         if flags & PF_EXITING == 0 || signal == 0 {
             return ThreadExit::Ordinary;
         }
@@ -192,7 +193,8 @@ impl Closer {
     /// `None` in the middle of an exec, when `stat` would block: the thread then has memory but no code. No other thread can get that
     /// far in an exec while this one is alive.
     pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<Program> {
-        let (tid, has_memory) = (self.tid, self.has_memory?);
+        let tid = self.tid;
+        let has_memory = self.has_memory?;
         if has_memory && !self.has_code {
             return None;
         }

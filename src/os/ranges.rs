@@ -16,7 +16,8 @@ const MOST_COPIED_AT_ONCE: u64 = 1 << 30;
 
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_range(file: &File, offset: u64, length: usize) -> Result<Vec<u8>> {
-    let (mut data, mut filled) = (vec![0; length], 0);
+    let mut data = vec![0; length];
+    let mut filled = 0;
     while filled < length {
         match read_some(file, &mut data[filled..], offset + filled as u64)? {
             0 => break,

@@ -203,7 +203,8 @@ impl Supervision {
             (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_place }) => *has_lost_place = false,
             _ => {}
         }
-        let (is_end, mut actions) = (matches!(event, Event::Ended(_)), state.step(event));
+        let is_end = matches!(event, Event::Ended(_));
+        let mut actions = state.step(event);
         match (self.0, &state.reload) {
             (Some(Fault::AnswersTwice), Reload::Failed(why)) if is_end => {
                 actions.push(Action::Answer(Some(why.clone())))
@@ -449,7 +450,8 @@ impl Model for Supervision {
         if world.has_probation && world.failures > FEW_FAILURES {
             return;
         }
-        let (daemon, may_fail) = (world.daemon.as_ref(), world.failures < FAILURES);
+        let daemon = world.daemon.as_ref();
+        let may_fail = world.failures < FAILURES;
         let serves = daemon.is_some_and(|daemon| daemon.serves);
         let has_connection = daemon.is_some_and(|daemon| daemon.has_connection);
         let waits_for_turn = daemon.is_some_and(|daemon| daemon.has_opened && !has_connection && !serves);

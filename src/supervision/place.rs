@@ -28,7 +28,8 @@ impl MountPaths {
     pub(super) fn has_own_mount(&self) -> Result<bool> {
         match mountinfo::at(&self.mountpoint)? {
             Some(other) if !other.is_of(&self.store) => {
-                let (at, what) = (self.mountpoint.display(), other.fstype);
+                let at = self.mountpoint.display();
+                let what = other.fstype;
                 let why = format!(
                     "the mount at {at} cannot be recreated: a filesystem of type {what} was mounted over it"
                 );

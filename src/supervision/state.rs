@@ -505,7 +505,8 @@ impl State {
         if self.is_on_probation {
             return vec![Action::Exit(Exit::GivenBack(end.cause))];
         }
-        let (answer, is_reload) = (self.answer_failure(), matches!(self.reload, Reload::Starting(_)));
+        let answer = self.answer_failure();
+        let is_reload = matches!(self.reload, Reload::Starting(_));
         if is_reload {
             let why = format!("the new daemon did not start, so the old options stay: {}", end.cause);
             self.reload = Reload::Failed(why);
@@ -568,7 +569,8 @@ impl State {
             outage.pause = self.outage_pause;
             self.outage_pause = (2 * outage.pause).clamp(FIRST_OUTAGE_PAUSE, LAST_OUTAGE_PAUSE);
         }
-        let (pause, what) = (pause_after(self.deaths), end.served.map_or("did not start", |_| "died"));
+        let pause = pause_after(self.deaths);
+        let what = end.served.map_or("did not start", |_| "died");
         if self.is_out_of_patience() {
             let cause = format!("{NO_DAEMON}{}", end.cause);
             self.outage.get_or_insert(Outage { cause, pause: RETRY_PAUSE });

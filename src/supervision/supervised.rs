@@ -73,7 +73,9 @@ pub(crate) fn end_with_supervisor() -> Result<()> {
 /// Says, in the log and in the status, when the supervisor of this daemon dies. On probation the daemon ends instead, since the
 /// old supervisor then starts one of its own.
 pub(crate) fn watch_supervisor(store: &Arc<Store>, place: &MountPaths, probation: Probation) -> Result<()> {
-    let (watched, store, place) = (supervisor()?, Arc::downgrade(store), place.clone());
+    let watched = supervisor()?;
+    let store = Arc::downgrade(store);
+    let place = place.clone();
     spawn("fencefs-parent", move || {
         watched.has_ended(Duration::MAX);
         if !probation.is_over() {

@@ -556,7 +556,8 @@ impl Supervisor<'_> {
     }
 
     fn try_out(&self, options: &Options) -> Result<()> {
-        let (mut command, tell) = (self.setup.command(options, false), self.tell.clone());
+        let mut command = self.setup.command(options, false);
+        let tell = self.tell.clone();
         let what = format!("{} could not serve it", self.setup.program.display());
         let during = pid_of(self.daemon.as_ref());
         let tried = move || Input::Tried(during, trial::ask(&mut command).map_err(|e| e.context(what)));
@@ -580,7 +581,8 @@ impl Supervisor<'_> {
             interim.signal(Signal::KILL);
         }
         let place = &self.setup.place;
-        let (at, store) = (place.mountpoint.display(), place.store.display());
+        let at = place.mountpoint.display();
+        let store = place.store.display();
         match exit {
             Exit::NotMounted(why) => Err(Error::new(Kind::Invalid, why)),
             Exit::GivenBack(how) => {

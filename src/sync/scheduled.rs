@@ -117,7 +117,8 @@ impl Condvar {
         if !is_scheduled() {
             return self.waiting.wait(guard);
         }
-        let (mutex, told) = (MutexGuard::mutex(guard), self.told.load(Ordering::SeqCst));
+        let mutex = MutexGuard::mutex(guard);
+        let told = self.told.load(Ordering::SeqCst);
         // It is locked again at once, so it has to be free.
         MutexGuard::unlocked(guard, || {
             while self.told.load(Ordering::SeqCst) == told || mutex.is_locked() {

@@ -176,8 +176,10 @@ mod tests {
 
     #[test]
     fn the_vector_and_the_queue_agree_with_plain_ones_across_chunks() {
-        let (mut vector, mut plain_vector) = (Chunked::default(), Vec::new());
-        let (mut queue, mut plain_queue) = (ChunkedQueue::default(), VecDeque::new());
+        let mut vector = Chunked::default();
+        let mut plain_vector = Vec::new();
+        let mut queue = ChunkedQueue::default();
+        let mut plain_queue = VecDeque::new();
         let mut random = Random(3);
         for step in 0..16 * CHUNK {
             // Grow by more than two chunks, shrink to nothing, and do both again.

@@ -99,7 +99,8 @@ impl<T> SplitTable<T> {
             self.directory.extend_from_within(..);
         }
         let half = || Part { bits: bits + 1, entries: HashTable::with_capacity(PART) };
-        let (old, mut upper) = (std::mem::replace(&mut self.parts[number], half()), half());
+        let old = std::mem::replace(&mut self.parts[number], half());
+        let mut upper = half();
         for entry in old.entries {
             let hash = hash_of(&entry);
             let half = if choosing_bits(hash) & bit == 0 { &mut self.parts[number] } else { &mut upper };
@@ -123,7 +124,8 @@ impl<T> SplitTable<T> {
     /// Divides the table into up to `count` shares, which `fill` may give to a thread each. Shares split no part, so call
     /// [`SplitTable::reserve`] first.
     pub(crate) fn fill_in_shares<R>(&mut self, count: usize, fill: impl FnOnce(Vec<Share<'_, T>>) -> R) -> R {
-        let (size, directory) = (self.parts.len().div_ceil(count), &*self.directory);
+        let size = self.parts.len().div_ceil(count);
+        let directory = &*self.directory;
         let shares = self.parts.chunks_mut(size).zip((0..).step_by(size));
         let filled = fill(shares.map(|(parts, first)| Share { parts, first, directory }).collect());
         self.len = self.parts.iter().map(|part| part.entries.len()).sum();
@@ -217,10 +219,13 @@ mod tests {
 
     #[test]
     fn a_map_agrees_with_a_plain_one_and_no_insertion_moves_more_than_a_part() {
-        let (mut map, mut plain, mut random) = (SplitMap::default(), HashMap::new(), Random(5));
+        let mut map = SplitMap::default();
+        let mut plain = HashMap::new();
+        let mut random = Random(5);
         for step in 0..200_000 {
             // Most keys are new, so deleted entries pile up in the parts while the size levels off.
-            let (key, before) = (step - random.below(step.min(50) + 1), accesses());
+            let key = step - random.below(step.min(50) + 1);
+            let before = accesses();
             map.insert(key, step);
             assert!(accesses() - before <= PART as u64 + 2, "step {step}");
             plain.insert(key, step);
@@ -236,7 +241,8 @@ mod tests {
 
     #[test]
     fn reserved_room_keeps_the_entries_and_spares_later_splits() {
-        let (mut table, hasher) = (SplitTable::default(), DefaultHashBuilder::default());
+        let mut table = SplitTable::default();
+        let hasher = DefaultHashBuilder::default();
         let hash_of = |n: &u32| hasher.hash_one(n);
         (0..3000).for_each(|n| table.insert_unique(hash_of(&n), n, hash_of));
         table.reserve(17_000, hash_of);

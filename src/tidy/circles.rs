@@ -41,7 +41,9 @@ impl Module {
     /// Reads what one `use` names, below `outer`.
     fn read_use(&mut self, tokens: &[TokenTree], outer: &Path) {
         for tree in tokens.split(|token| is_punct(Some(token), ',')) {
-            let (mut path, mut alias, mut is_whole) = (outer.clone(), None, true);
+            let mut path = outer.clone();
+            let mut alias = None;
+            let mut is_whole = true;
             let mut rest = tree.iter();
             while let Some(token) = rest.next() {
                 match token {

@@ -85,7 +85,9 @@ impl Awake {
 
     /// Keeps processors awake until requests slow down. If that is refused it is not tried again.
     pub(super) fn keep(self: &Arc<Self>, timer: &Timer) {
-        let (awake, mut hold, mut before) = (Arc::clone(self), None, 0);
+        let awake = Arc::clone(self);
+        let mut hold = None;
+        let mut before = 0;
         timer.repeat(move || {
             let served = awake.served.load(Ordering::Relaxed);
             if hold.is_none() {

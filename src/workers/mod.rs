@@ -249,7 +249,8 @@ impl Workers {
     }
 
     fn start_checks(&self) {
-        let (mut checks, pace) = (Checks::new(&self.standby), Arc::clone(&self.pace));
+        let mut checks = Checks::new(&self.standby);
+        let pace = Arc::clone(&self.pace);
         let device = self.device.get().cloned().unwrap_or_default();
         self.timer.repeat(move || {
             // After a stall the pool takes the changes, or the next one would hold the loop that is called.
@@ -299,8 +300,8 @@ mod tests {
     #[test]
     fn waiting_jobs_leave_a_thread_for_the_job_that_they_wait_for() {
         let workers = Workers::start(false, 1).unwrap();
-        let (meeting, (sender, receiver)) =
-            (Arc::new(Barrier::new(workers.depth.threads + 1)), mpsc::channel());
+        let meeting = Arc::new(Barrier::new(workers.depth.threads + 1));
+        let (sender, receiver) = mpsc::channel();
         let meet = move || sender.send(meeting.wait()).unwrap();
         (0..workers.depth.threads).for_each(|_| workers.run_waiting(meet.clone()));
         workers.run(meet);

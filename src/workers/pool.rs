@@ -240,9 +240,11 @@ mod tests {
     #[test]
     fn as_many_jobs_run_at_once_as_there_are() {
         let pool = Pool::start("test", MOST).unwrap();
-        let (meeting, (tell, told)) = (Arc::new(Barrier::new(MOST)), mpsc::channel());
+        let meeting = Arc::new(Barrier::new(MOST));
+        let (tell, told) = mpsc::channel();
         for _ in 0..2 * MOST {
-            let (meeting, tell) = (Arc::clone(&meeting), tell.clone());
+            let meeting = Arc::clone(&meeting);
+            let tell = tell.clone();
             pool.run(move || tell.send(meeting.wait().is_leader()).unwrap());
         }
         let led = (0..2 * MOST).filter(|_| told.recv_timeout(LONG).unwrap()).count();

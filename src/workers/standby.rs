@@ -97,7 +97,8 @@ impl Standby {
     /// The calling loop is done with its request. Returns whether it is not needed.
     pub(super) fn end_request(&self) -> bool {
         self.ended.fetch_add(1, Relaxed);
-        let (in_hand, active) = (self.in_hand.fetch_sub(1, SeqCst), self.active.load(SeqCst));
+        let in_hand = self.in_hand.fetch_sub(1, SeqCst);
+        let active = self.active.load(SeqCst);
         if active <= self.least {
             return false;
         }
@@ -109,7 +110,8 @@ impl Standby {
 
     /// Has the calling loop sleep until it is called. `start_checks` runs first if the checks must be started.
     pub(super) fn stand_by(&self, start_checks: impl FnOnce()) {
-        let (own, mut state) = (proc_task::own_id(), self.state.lock());
+        let own = proc_task::own_id();
+        let mut state = self.state.lock();
         if state.recalls > 0 || self.active.load(SeqCst) <= self.least {
             return;
         }
@@ -176,7 +178,8 @@ impl Checks {
         on_stall: impl FnOnce(),
     ) -> Option<Duration> {
         let standby = &self.standby;
-        let (ended, in_hand) = (standby.ended.load(Relaxed), standby.in_hand.load(SeqCst));
+        let ended = standby.ended.load(Relaxed);
+        let in_hand = standby.in_hand.load(SeqCst);
         self.quiet = if ended == self.ended.0 && in_hand == 0 { self.quiet + 1 } else { 0 };
         if ended != self.ended.0 || in_hand == 0 {
             self.ended = (ended, Instant::now());
@@ -212,7 +215,9 @@ mod tests {
         let standby = Arc::new(Standby::new(1));
         standby.begin_request();
         assert!(!standby.end_request(), "the only loop stays");
-        let (own, (started, sleeps), (end, ended)) = (Arc::clone(&standby), mpsc::channel(), mpsc::channel());
+        let own = Arc::clone(&standby);
+        let (started, sleeps) = mpsc::channel();
+        let (end, ended) = mpsc::channel();
         let other = std::thread::spawn(move || {
             let is_surplus = |_: &u32| !own.begin_request() && own.end_request();
             assert_eq!((1..100).find(is_surplus), Some(MOST_SURPLUS));

@@ -119,7 +119,8 @@ mod tests {
     #[test]
     fn jobs_run_in_the_order_of_their_times_unless_cancelled() {
         let timer = Timer::start().unwrap();
-        let (begun, (open, gate)) = (Instant::now(), mpsc::channel::<()>());
+        let begun = Instant::now();
+        let (open, gate) = mpsc::channel::<()>();
         timer.once(begun, move || assert!(gate.recv().is_err()));
         let (sender, receiver) = mpsc::channel();
         let alarms = [30, 20, 10].map(|ms| {

@@ -219,7 +219,8 @@ fn count_names(path: &Path) -> Result<usize, Errno> {
         rustix::fs::openat(CWD, path, OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())?;
     fstat(&fd)?;
     let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
-    let (mut entries, mut names) = (RawDir::new(&fd, &mut buffer), 0);
+    let mut entries = RawDir::new(&fd, &mut buffer);
+    let mut names = 0;
     while let Some(entry) = entries.next() {
         names += usize::from(!entry?.file_name().to_bytes().starts_with(b"."));
     }

@@ -52,17 +52,22 @@ struct Counts {
 impl Load<'_> {
     /// The time leaves out the start and end of the threads, and the filling and checking of their buffers.
     pub(super) fn run(&self) -> Result<Took> {
-        let (content, counts) = (&content(self.value_bytes), &Counts::default());
+        let content = &content(self.value_bytes);
+        let counts = &Counts::default();
         let key_of = |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(cannot("use", path));
         let keys = &self.paths.iter().map(key_of).collect::<Result<Vec<_>>>()?;
         // Threads wait at a lock, and report by dropping a sender. A barrier would hang if one of them could not start.
-        let (start, finish) = (&RwLock::new(()), &RwLock::new(()));
+        let start = &RwLock::new(());
+        let finish = &RwLock::new(());
         thread::scope(|scope| {
-            let (before_start, before_finish) = (start.write(), finish.write());
+            let before_start = start.write();
+            let before_finish = finish.write();
             let [(preparing, prepared), (working, worked), (batch_due, due_batches)] =
                 [(); 3].map(|()| channel());
             let workers = (0..self.threads).map(|_| {
-                let (preparing, working, batch_due) = (preparing.clone(), working.clone(), batch_due.clone());
+                let preparing = preparing.clone();
+                let working = working.clone();
+                let batch_due = batch_due.clone();
                 Builder::new().spawn_scoped(scope, move || {
                     let mut memory = Vec::new();
                     let mut client = Client::new(self.style, content, &mut memory);
@@ -88,7 +93,8 @@ impl Load<'_> {
             let threads = threads.map_err(|e| Error::os("cannot start a thread", e))?;
             drop((preparing, working, batch_due));
             prepared.iter().for_each(drop);
-            let (began, used) = (Instant::now(), processor_time());
+            let began = Instant::now();
+            let used = processor_time();
             drop(before_start);
             worked.iter().for_each(drop);
             let took = Took { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
@@ -136,7 +142,8 @@ impl Evictor<'_> {
 
 /// The same bytes in every run, and none that a disk could compress.
 fn content(bytes: usize) -> Vec<u8> {
-    let (mut content, mut state) = (vec![0; bytes], 1_u64);
+    let mut content = vec![0; bytes];
+    let mut state = 1_u64;
     for word in content.as_chunks_mut().0 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         *word = state.to_le_bytes();

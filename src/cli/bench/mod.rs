@@ -82,7 +82,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
 }
 
 fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()> + Sync)) -> Result<Report> {
-    let (began, mut progress) = (Instant::now(), Progress::new());
+    let began = Instant::now();
+    let mut progress = Progress::new();
     // The first turn must not pay for what others have written.
     progress.update("syncing the store's filesystem", 0);
     target.disk.sync_filesystem()?;
@@ -90,8 +91,11 @@ fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()
     if room.values == 0 {
         return Err(no_room(target, room.limit));
     }
-    let (status, scratch) = (target.status()?, Scratch::make(target)?);
-    let (mut rows, mut notes, has_direct_io) = (Vec::new(), BTreeSet::new(), scratch.has_direct_io());
+    let status = target.status()?;
+    let scratch = Scratch::make(target)?;
+    let mut rows = Vec::new();
+    let mut notes = BTreeSet::new();
+    let has_direct_io = scratch.has_direct_io();
     if let Some(warning) = debug_build::warning(Some(&status)) {
         notes.insert(format!("Do not rely on these figures: {warning} ({}).", debug_build::CURE));
     }

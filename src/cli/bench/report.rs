@@ -114,7 +114,8 @@ impl Report {
     }
 
     fn row_line(&self, row: &Row) -> String {
-        let (mount, plain) = (self.rates(row, Side::Mount), self.rates(row, Side::Filesystem));
+        let mount = self.rates(row, Side::Mount);
+        let plain = self.rates(row, Side::Filesystem);
         table_line([
             format!("{} {}", row.engine, row.operation),
             format_size(row.value_bytes as u64),
@@ -142,7 +143,8 @@ impl Report {
         };
         let tokens = |row: &Row| whole(self.rates(row, Side::Mount).tokens_per_second.unwrap_or_default());
         lines.extend(gets(false).zip(gets(true)).map(|(one, many)| {
-            let (engine, size) = (one.engine, format_size(one.value_bytes as u64));
+            let engine = one.engine;
+            let size = format_size(one.value_bytes as u64);
             format!(
                 "{:>10} tokens/s for {engine} with values of {size} and one prompt, {} with {} threads",
                 tokens(one),

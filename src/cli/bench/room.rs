@@ -41,7 +41,8 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
         target.metrics(["quota_bytes", "used_bytes", "staged_bytes", "keys", "directories"])?;
     // A pool in a tenant that never evicts counts with its whole length. An older daemon does not report that.
     let staged = staged + target.metrics(["granted_bytes"]).map_or(0, |[granted]| granted);
-    let (own_quota, own_used) = (status.quota_bytes, status.used_bytes.unwrap_or(0));
+    let own_quota = status.quota_bytes;
+    let own_used = status.used_bytes.unwrap_or(0);
     let files = keys + directories;
 
     let space = target.disk.space()?;

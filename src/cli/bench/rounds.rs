@@ -85,7 +85,8 @@ pub(super) struct Rounds<'a> {
 impl Rounds<'_> {
     /// Runs rounds for about `time`, and at least one if there is room. Calls `on_turn` before each side's turn.
     pub(super) fn run(&self, time: Duration, mut on_turn: impl FnMut()) -> Result<Measured> {
-        let (engine, value_bytes) = (self.engine.name, self.value_bytes);
+        let engine = self.engine.name;
+        let value_bytes = self.value_bytes;
         let blank = [("put", false), ("get", false), ("get", true)].map(|(operation, is_parallel_get)| Row {
             engine,
             operation,
@@ -94,7 +95,9 @@ impl Rounds<'_> {
             ..Row::default()
         });
         let mut measured = Measured { rows: blank.clone(), cramped_by: None };
-        let (began, mut wanted, mut sides) = (Instant::now(), FEWEST_VALUES, [Side::Mount, Side::Filesystem]);
+        let began = Instant::now();
+        let mut wanted = FEWEST_VALUES;
+        let mut sides = [Side::Mount, Side::Filesystem];
         for round in 0_u64.. {
             let room = room::measure(self.scratch.target, value_bytes)?;
             let values = wanted.min(room.values);
@@ -126,7 +129,8 @@ impl Rounds<'_> {
     }
 
     fn turn(&self, side: Side, values: usize, [puts, gets, parallel]: &mut [Row; 3]) -> Result<()> {
-        let (directory, disk) = (self.scratch.directory(side), &self.scratch.target.disk);
+        let directory = self.scratch.directory(side);
+        let disk = &self.scratch.target.disk;
         let new_path = |_| directory.join((self.engine.key)(&Uuid::new_v4().simple().to_string().repeat(2)));
         let paths: Vec<PathBuf> = (0..values).map(new_path).collect();
         let time = |operation, threads: usize, row: &mut Row| {

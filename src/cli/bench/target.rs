@@ -26,7 +26,8 @@ impl Target {
     pub(super) fn open(given: &Path) -> Result<Target> {
         // This read has a time limit, and explains a path that is no live mount.
         control_client::tell_of_stand_in(&control_client::status(given)?);
-        let (directory, mounts) = (mountpoint::resolve(given)?, mountinfo::read()?);
+        let directory = mountpoint::resolve(given)?;
+        let mounts = mountinfo::read()?;
         let mount = mountinfo::containing(&mounts, &directory);
         let is_writable = |store| rustix::fs::access(store, rustix::fs::Access::WRITE_OK).is_ok();
         let Some(mount) = mount.filter(|m| mountpoint::is_store(&m.source) && is_writable(&m.source)) else {
@@ -61,7 +62,8 @@ impl Target {
 
     /// Metrics by name, without their prefix. They are the whole store's, also in a view.
     pub(super) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N]> {
-        let (text, mut values) = (self.read("metrics")?, [0; N]);
+        let text = self.read("metrics")?;
+        let mut values = [0; N];
         for (value, name) in values.iter_mut().zip(names) {
             let start = format!("fencefs_{name} ");
             let found = text.lines().find_map(|line| line.strip_prefix(&start)?.parse().ok());

@@ -24,8 +24,9 @@ pub(super) fn drive(
     live: Option<&Live>,
 ) -> Option<Finding> {
     let drive = mountinfo::containing(mounts, store)?;
-    let (at, size, free) =
-        (drive.mountpoint.display(), format_size(disk.bytes), format_size(disk.free_bytes));
+    let at = drive.mountpoint.display();
+    let size = format_size(disk.bytes);
+    let free = format_size(disk.free_bytes);
     let facts = format!("{} on {} at {at}, {free} of {size} free", drive.fstype, drive.source.display());
     let node = Node::around(mounts);
     let is_root_disk = node.root_device == Some(drive.device);
@@ -56,7 +57,8 @@ pub(super) fn drive(
 }
 
 pub(super) fn space(live: &Live, disk: &Disk) -> Vec<Finding> {
-    let (quota, used) = (live.status.quota_bytes, live.status.used_bytes.unwrap_or(0));
+    let quota = live.status.quota_bytes;
+    let used = live.status.used_bytes.unwrap_or(0);
     let held = [used, live.status.staged_bytes.unwrap_or(0), live.status.unlinked_bytes];
     let room = held.into_iter().fold(disk.free_bytes, u64::saturating_add);
     let short =
@@ -69,7 +71,8 @@ pub(super) fn space(live: &Live, disk: &Disk) -> Vec<Finding> {
     } else {
         warning(short, cure)
     }];
-    let (keys, stored) = (keys_when_full(live), live.status.keys.unwrap_or(0));
+    let keys = keys_when_full(live);
+    let stored = live.status.keys.unwrap_or(0);
     if let Some(inodes) = disk.free_inodes.map(|free| free.saturating_add(stored)).filter(|n| *n < keys) {
         let message = format!("the drive has inodes for {inodes} keys, and the quota holds about {keys}");
         found.push(warning(message, "use XFS, or make the ext4 with more inodes (mkfs.ext4 -i)"));
@@ -97,7 +100,8 @@ pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
         );
     };
     // A start needs the last quarter.
-    let (keys, keys_that_fit) = (keys_when_full(live), limit.bytes / 4 * 3 / MEMORY_PER_KEY);
+    let keys = keys_when_full(live);
+    let keys_that_fit = limit.bytes / 4 * 3 / MEMORY_PER_KEY;
     let message = format!(
         "a full store has about {keys} keys (now {}), which need {} of the {} in {}",
         live.status.keys.unwrap_or(0),
@@ -115,7 +119,8 @@ pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
 }
 
 fn keys_when_full(live: &Live) -> u64 {
-    let (keys, used) = (live.status.keys.unwrap_or(0), live.status.used_bytes.unwrap_or(0));
+    let keys = live.status.keys.unwrap_or(0);
+    let used = live.status.used_bytes.unwrap_or(0);
     let value_bytes = if keys < SAMPLE_KEYS { USUAL_VALUE_BYTES } else { (used / keys).max(4096) };
     let max_keys = live.option("--max-keys").and_then(|n| crate::config::parse_whole(n).ok());
     (live.status.quota_bytes / value_bytes).min(max_keys.unwrap_or(u64::MAX)).max(keys)

@@ -104,7 +104,8 @@ fn stand_in(live: &Live, cause: StandInCause) -> Finding {
 }
 
 pub(super) fn state(live: &Live) -> Vec<Finding> {
-    let (status, at) = (live.status, shell_word(&live.mount.mountpoint));
+    let status = live.status;
+    let at = shell_word(&live.mount.mountpoint);
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
         "disk_failed" => match status.outage() {
             Some(cause) => stand_in(live, cause),
@@ -220,7 +221,8 @@ pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
 }
 
 pub(super) fn traffic(live: &Live) -> Vec<Finding> {
-    let (mut found, mut totals) = (Vec::new(), [0; 3]);
+    let mut found = Vec::new();
+    let mut totals = [0; 3];
     for (dir, tenant) in live.tenants() {
         let counts = [tenant.hits, tenant.misses, tenant.written_bytes];
         totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
@@ -234,7 +236,8 @@ pub(super) fn traffic(live: &Live) -> Vec<Finding> {
         }
     }
     if found.is_empty() {
-        let (hits, written) = (counted(totals[0], "hit"), crate::config::format_size(totals[2]));
+        let hits = counted(totals[0], "hit");
+        let written = crate::config::format_size(totals[2]);
         found
             .push(ok(format!("{hits}, {} missed and {written} written since the daemon's start", totals[1])));
     }

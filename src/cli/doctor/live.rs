@@ -33,7 +33,8 @@ impl Live<'_> {
 
     /// The tenants at or around the named directory, each with its directory.
     pub(super) fn tenants(&self) -> Vec<(PathBuf, &TenantEntry)> {
-        let (top, is_one) = (&self.mount.mountpoint, self.is_one_tenant());
+        let top = &self.mount.mountpoint;
+        let is_one = self.is_one_tenant();
         let dir_of = |tenant: &TenantEntry| if is_one { top.clone() } else { top.join(&tenant.name) };
         let tenants = self.status.tenants.iter().map(|tenant| (dir_of(tenant), tenant));
         tenants.filter(|(dir, _)| self.place == top || self.place.starts_with(dir)).collect()

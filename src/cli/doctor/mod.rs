@@ -56,7 +56,8 @@ pub(super) struct DoctorArgs {
 
 /// Runs every check that the mount's condition allows.
 pub(super) fn run(args: &DoctorArgs) -> Result<(), Stop> {
-    let (place, mounts) = (resolve(&args.mountpoint)?, mountinfo::read()?);
+    let place = resolve(&args.mountpoint)?;
+    let mounts = mountinfo::read()?;
     let mount = mountinfo::containing(&mounts, &place).filter(|mount| mount.is_fencefs());
     let mut report = Report::default();
     report.add("version", [version()]);
@@ -89,7 +90,8 @@ fn examine(
     report.add("build", build(status.as_ref()));
     let live = status.as_ref().map(|status| Live { mount, place, status });
     if let Some(live) = &live {
-        let (at, store) = (mount.mountpoint.display(), mount.source.display());
+        let at = mount.mountpoint.display();
+        let store = mount.source.display();
         report.add("mount", [ok(format!("{at} answers, with the store {store}"))]);
         report.add("kernel", [daemon::kernel(live)]);
         report.add("lending", daemon::lending(live));
@@ -181,7 +183,8 @@ fn can_mount() -> Finding {
 
 /// The status, and the JSON that the daemon sent.
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
-    let (at, store) = (mount.mountpoint.display(), mount.source.display());
+    let at = mount.mountpoint.display();
+    let store = mount.source.display();
     let answer = ask::<String>(Task::Status, &mount.mountpoint, WAIT).map_err(|e| {
         if super::shared::patience::names_long_work(&e) {
             return problem(e.to_string(), "wait; with --max-wait, engines would get misses meanwhile");

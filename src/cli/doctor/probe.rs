@@ -65,7 +65,8 @@ pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
     let stat = rustix::fs::fstat(&opened)?;
     let as_user = || {
         if geteuid().is_root() {
-            let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+            let uid = Uid::from_raw(user.uid);
+            let gid = Gid::from_raw(user.gid);
             match set_thread_groups(&user.groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>()) {
                 // A user namespace may forbid the call even to root, who needs it only to check somebody else.
                 Err(rustix::io::Errno::PERM) if uid.is_root() => {}

@@ -35,7 +35,8 @@ pub(super) fn file(live: &Live, daemon: u32, private: &[(PathBuf, &str)]) -> Vec
     let misfits: HashSet<_> = misfits.map(|it| it.name.as_str()).collect();
     let fitting = file.tenants.iter().zip(stored).filter(|(it, _)| !misfits.contains(it.tenant.as_str()));
     let differing = fitting.filter_map(|(declared, stored)| {
-        let (tenant, wanted) = (&declared.tenant, tenant_changes::pending(declared, stored)?);
+        let tenant = &declared.tenant;
+        let wanted = tenant_changes::pending(declared, stored)?;
         Some(match stored {
             Some(_) => {
                 format!("change tenant {tenant}: {}", tenant_changes::differences(stored, wanted).join(", "))

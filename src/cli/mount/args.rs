@@ -448,7 +448,8 @@ impl MountArgs {
 
     /// The daemon that serves this store here, if its supervisor is gone or `--take-over` or `--reload` is given.
     pub(super) fn running_daemon(&self) -> Result<Option<RunningDaemon>> {
-        let (store, at) = (mountpoint::resolve_new(&self.store)?, mountpoint::resolve(&self.mountpoint)?);
+        let store = mountpoint::resolve_new(&self.store)?;
+        let at = mountpoint::resolve(&self.mountpoint)?;
         let mut shown = Progress::new();
         let tell = &mut |phase: &str, count| shown.update(phase, count);
         running_daemon::find(store, at, self.tenant.as_ref(), self.take_over || self.reload, tell)

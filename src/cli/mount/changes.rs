@@ -13,7 +13,8 @@ pub(super) fn of_options(old: &[String], new: &[String]) -> Vec<String> {
             .cloned()
             .collect()
     };
-    let (mut added, mut lines) = (only_in(new, old), Vec::new());
+    let mut added = only_in(new, old);
+    let mut lines = Vec::new();
     for removed in only_in(old, new) {
         let same_name = added.iter().position(|word| word.split('=').next() == removed.split('=').next());
         lines.push(match same_name {

@@ -14,7 +14,8 @@ pub(super) const MISSING_BYTES: u64 = 1 << 50;
 pub(super) fn require(drive: &Path, store: &Path) -> Result<()> {
     // Opening the directory triggers an automount.
     drop(std::fs::read_dir(drive));
-    let (mounts, given) = (mountinfo::read()?, drive.display());
+    let mounts = mountinfo::read()?;
+    let given = drive.display();
     let is_mounted = |dir: &_| mountinfo::topmost(&mounts, dir).is_some_and(|mount| mount.fstype != "autofs");
     let Some(drive) = drive.canonicalize().ok().filter(|dir| is_mounted(dir.as_path())) else {
         let why = format!("no drive is mounted at {given}, which --require-drive names (mount it first)");

@@ -51,7 +51,8 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let status = status_of(daemon);
     let mut options = [running_options(daemon, &running_argv, &status), spelled::in_force(argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
-    let (mut argv, mut underlay) = (argv.to_vec(), Underlay::default());
+    let mut argv = argv.to_vec();
+    let mut underlay = Underlay::default();
     if was_sealed {
         // No reload takes a seal away.
         argv.push(spelled::SEALED.into());
@@ -157,7 +158,8 @@ fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Sta
 
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
 fn warn_of_evictions(file: &TenantsFile, status: &Status) {
-    let (entries, never) = (by_name(status), TenantEviction::Never.as_str());
+    let entries = by_name(status);
+    let never = TenantEviction::Never.as_str();
     for declared in &file.tenants {
         if let Some(entry) = entries.get(declared.tenant.as_str())
             && let Some(quota) = declared.settings.quota_bytes.flatten()

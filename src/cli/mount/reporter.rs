@@ -73,7 +73,8 @@ impl Reporter {
 
     /// Runs `work`, and reports its long steps to everybody.
     pub(super) fn during<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
-        let (reporter, mut note) = (Arc::clone(self), ProgressNote::new(&self.store));
+        let reporter = Arc::clone(self);
+        let mut note = ProgressNote::new(&self.store);
         let listening = long_step::listen(move |phase, count| {
             reporter.progress(phase, count);
             if !reporter.leaves_store_alone.load(Ordering::Relaxed) {

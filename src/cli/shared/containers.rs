@@ -32,7 +32,8 @@ pub(in crate::cli) struct ForeignMount {
 /// The fencefs mounts that are not among `own`, each with its relation to the mountpoint `place`.
 pub(in crate::cli) fn mounts(own: &[MountEntry], place: &Path) -> Vec<ForeignMount> {
     let mut seen: HashSet<u64> = own.iter().map(|mount| mount.id).collect();
-    let (mut first_lines, mut found) = (HashSet::new(), Vec::new());
+    let mut first_lines = HashSet::new();
+    let mut found = Vec::new();
     for pid in other_process::pids() {
         let Some(table) = read_new_table(pid, &mut first_lines) else { continue };
         for mount in table.iter().filter(|mount| mount.is_fencefs() && seen.insert(mount.id)) {

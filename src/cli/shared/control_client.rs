@@ -210,7 +210,8 @@ pub(in crate::cli) fn read_in_time(mountpoint: &Path, file: Task) -> Result<Stri
 
 /// The error of a virtual file that could not be opened or read, with what to do.
 fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
-    let (at, word) = (mountpoint.display(), shell_word(mountpoint));
+    let at = mountpoint.display();
+    let word = shell_word(mountpoint);
     match error.raw_os_error() {
         Some(libc::ENOENT | libc::ENOTDIR) => {
             Error::new(Kind::NotFound, format!("{at}: {}", instead(mountpoint)))

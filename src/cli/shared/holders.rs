@@ -35,9 +35,12 @@ pub(in crate::cli) struct Holder {
 /// started from a filesystem which does not answer: the kernel tells nothing of it until it is.
 pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
     let pids: Arc<[u32]> = pids().collect();
-    let (next, (tell, told)) = (Arc::new(AtomicUsize::new(0)), channel());
+    let next = Arc::new(AtomicUsize::new(0));
+    let (tell, told) = channel();
     let begin = || {
-        let (pids, next, tell) = (Arc::clone(&pids), Arc::clone(&next), tell.clone());
+        let pids = Arc::clone(&pids);
+        let next = Arc::clone(&next);
+        let tell = tell.clone();
         std::thread::spawn(move || {
             while let Some(pid) = pids.get(next.fetch_add(1, Ordering::Relaxed)) {
                 if tell.send(look_at(*pid, device)).is_err() {
@@ -47,7 +50,9 @@ pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
         })
     };
     begin();
-    let (mut holders, mut seen, until) = (Vec::new(), 0, Instant::now() + MOST_WAIT);
+    let mut holders = Vec::new();
+    let mut seen = 0;
+    let until = Instant::now() + MOST_WAIT;
     while seen < pids.len() {
         match told.recv_timeout(STUCK) {
             Ok(found) => {

@@ -111,7 +111,8 @@ pub(in crate::cli) fn refuse_a_mount(store: &Path) -> Result<()> {
     // The innermost: a disk may be mounted in a mount of ours.
     let around = mountinfo::containing(&mounts, store);
     let Some(mount) = around.filter(|m| m.is_fencefs()) else { return Ok(()) };
-    let (there, source) = (shell_word(&mount.mountpoint), mount.source.display());
+    let there = shell_word(&mount.mountpoint);
+    let source = mount.source.display();
     let cure = format!("run fencefs umount {there}, and give the store itself");
     Err(Error::new(Kind::Invalid, format!("{} is inside the mount of {source} ({cure})", store.display())))
 }
@@ -239,7 +240,8 @@ mod tests {
     fn nesting_is_refused_with_a_reason() {
         let dir = tempfile::tempdir().unwrap();
         let root = fs::canonicalize(dir.path()).unwrap();
-        let (store, mountpoint) = (root.join("store"), root.join("m"));
+        let store = root.join("store");
+        let mountpoint = root.join("m");
         fs::create_dir_all(store.join("inside")).unwrap();
         fs::create_dir(&mountpoint).unwrap();
         let refusal = |s: &Path, m: &Path| prepare(s, m).unwrap_err().to_string();
@@ -250,7 +252,8 @@ mod tests {
         for list in ["d1:/srv/d2", "d1,/srv/d2", "s3://bucket"] {
             assert!(refusal(&root.join(list), &mountpoint).contains("one directory"), "{list}");
         }
-        let (device, kind) = (root.join("nvme0n1"), rustix::fs::FileType::BlockDevice);
+        let device = root.join("nvme0n1");
+        let kind = rustix::fs::FileType::BlockDevice;
         // Only root can make the node. It has no driver, and is never opened.
         if rustix::fs::mknodat(rustix::fs::CWD, &device, kind, rustix::fs::Mode::empty(), 0).is_ok() {
             assert!(refusal(&device, &mountpoint).contains("make a filesystem on it"));

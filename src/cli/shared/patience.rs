@@ -241,7 +241,8 @@ pub(super) fn asker_of(cmdline: &[u8]) -> Option<u32> {
 
 /// The error of one that does not answer in time.
 fn no_answer(limit: Duration, mountpoint: &Path) -> Error {
-    let (at, word) = (mountpoint.display(), shell_word(mountpoint));
+    let at = mountpoint.display();
+    let word = shell_word(mountpoint);
     Error::new(
         Kind::NoAnswer,
         format!(

@@ -199,7 +199,10 @@ struct Value {
 }
 
 fn entries(text: &str) -> Vec<Entry> {
-    let (mut entries, mut rest, mut line, mut follows_continued_comment) = (Vec::new(), text, 1, false);
+    let mut entries = Vec::new();
+    let mut rest = text;
+    let mut line = 1;
+    let mut follows_continued_comment = false;
     while !rest.is_empty() {
         let mut end = rest.find(['\n', '\r']).unwrap_or(rest.len());
         let head = &rest[..end];
@@ -226,7 +229,10 @@ fn entries(text: &str) -> Vec<Entry> {
 
 /// The value at the start of `text`, and its length there. Quotes count only before the first unquoted character.
 fn read_value(text: &str) -> (Value, usize) {
-    let (mut value, mut quote, mut is_bare, mut end) = (Value::default(), None, false, text.len());
+    let mut value = Value::default();
+    let mut quote = None;
+    let mut is_bare = false;
+    let mut end = text.len();
     let mut chars = text.char_indices();
     while let Some((at, c)) = chars.next() {
         match (quote, c) {

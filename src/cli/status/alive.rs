@@ -11,7 +11,8 @@ use crate::os::mountinfo;
 
 /// Succeeds if the daemon answers, or if its start or stop advances while the answer is awaited.
 pub(super) fn probe(place: &Path) -> Result<()> {
-    let (mounts, resolved) = (mountinfo::read()?, mountpoint::resolve(place)?);
+    let mounts = mountinfo::read()?;
+    let resolved = mountpoint::resolve(place)?;
     let mount =
         mounts.iter().rev().find(|mount| mount.is_fencefs() && resolved.starts_with(&mount.mountpoint));
     let mut limit = mount.map(|mount| StallLimit::new(&mount.source, Duration::ZERO));

@@ -206,7 +206,8 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     row("directories", if_any(status.directories).map(directories));
     row("staged", status.staged_bytes.map(format_size));
     if let Some(served) = status.served.as_ref().map(|served| &served.whole) {
-        let (hits, puts) = (hits_of(served.hits, served.puts), counted(served.puts, "put"));
+        let hits = hits_of(served.hits, served.puts);
+        let puts = counted(served.puts, "put");
         row("hits", Some(format!("{hits} served, {puts}")));
         row("misses", Some(counted(status.misses, "look-up") + " of missing names"));
     } else {
@@ -325,7 +326,8 @@ fn tenant_table(tenants: &[TenantEntry]) -> String {
             (t.refused_retentions > 0).then(|| counted(t.refused_retentions, "retention") + " refused"),
         ];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("  ");
-        let (used, quota) = (format_size(t.bytes), or_dash(t.quota_bytes.map(format_size)));
+        let used = format_size(t.bytes);
+        let quota = or_dash(t.quota_bytes.map(format_size));
         [one_line(&t.name), one_line(&t.state), t.epoch.to_string(), t.keys.to_string(), used, quota, notes]
     }));
     columns(&rows, 2..6)

@@ -98,8 +98,10 @@ pub(super) fn run(mountpoint: &Path) -> Result<()> {
 
 /// Draws a frame each second and after each change of size, until another signal comes.
 fn refresh(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Result<()> {
-    let (title, style) = (one_line(&mountpoint.display().to_string()), Style::of_environment());
-    let (mut at, mut rates) = (Instant::now(), Rates::default());
+    let title = one_line(&mountpoint.display().to_string());
+    let style = Style::of_environment();
+    let mut at = Instant::now();
+    let mut rates = Rates::default();
     loop {
         draw(&on_screen(&frame(&title, &before, rates, size(), style)))?;
         match signals.recv_timeout(EVERY.saturating_sub(at.elapsed())) {
@@ -226,7 +228,8 @@ impl Layout {
         let clauses = text.split_inclusive(", ");
         let parts =
             clauses.flat_map(|clause| clause.split_inclusive(if fits(indent, clause) { ", " } else { " " }));
-        let (mut lines, mut line) = (Vec::new(), head.to_owned());
+        let mut lines = Vec::new();
+        let mut line = head.to_owned();
         for part in parts {
             if width(&line) > indent && !fits(width(&line), part) {
                 lines.push(std::mem::replace(&mut line, " ".repeat(indent)).trim_end().to_owned());
@@ -255,10 +258,12 @@ fn frame(
     let state_code = if state == "ready" { 32 } else { 31 };
     let copies = if status.passthrough == Some(true) { "passthrough" } else { "copying" };
     let layout = Layout::new(status, columns, style);
-    let (title, state) = (style.paint_words(1, &format!("fencefs {at}")), style.paint(state_code, &state));
+    let title = style.paint_words(1, &format!("fencefs {at}"));
+    let state = style.paint(state_code, &state);
     let mut lines = layout.wrap("", &format!("{title}  {state}  {copies}, {policy}, {version}"));
     lines.push(String::new());
-    let (used, quota) = (status.used_bytes.unwrap_or(0), status.quota_bytes);
+    let used = status.used_bytes.unwrap_or(0);
+    let quota = status.quota_bytes;
     let holds = format!("{}, {}", of(used, quota), counted(status.keys.unwrap_or(0), "key"));
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (ratio, served) = hit_ratio(status, rates);
@@ -275,7 +280,8 @@ fn frame(
         format_size(status.pinned_bytes)
     );
     lines.extend(layout.row("evictions", None, &evictions));
-    let (requests, generation) = (status.pending_requests.unwrap_or(0), status.generation.unwrap_or(0));
+    let requests = status.pending_requests.unwrap_or(0);
+    let generation = status.generation.unwrap_or(0);
     let pending = format!("{requests} pending");
     let pending = if requests > 0 { style.paint_words(33, &pending) } else { pending };
     lines.extend(layout.row("removals", None, &format!("{pending}, generation {generation}")));
@@ -323,7 +329,8 @@ fn tenants(status: &Status, rows: usize, layout: Layout) -> Vec<String> {
     };
     let mut lines = Vec::new();
     for (shown, tenant) in tenants.iter().enumerate() {
-        let (row, left) = (row(tenant), tenants.len() - shown);
+        let row = row(tenant);
+        let left = tenants.len() - shown;
         if lines.len() + row.len() + usize::from(left > 1) > rows {
             lines.push(format!("and {}", counted(left as u64, "more tenant")));
             break;
@@ -343,7 +350,9 @@ fn of(used: u64, quota: u64) -> String {
 
 /// The first columns of a line. What paints takes none; what is cut leaves no paint behind.
 fn cut(line: &str, columns: usize) -> String {
-    let (mut out, mut left, mut painting) = (String::new(), columns, false);
+    let mut out = String::new();
+    let mut left = columns;
+    let mut painting = false;
     for c in line.chars() {
         if c == '\x1b' {
             painting = true;

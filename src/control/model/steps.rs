@@ -196,7 +196,8 @@ impl Protocol {
     /// The agent's next step succeeds. `None` where it has to wait.
     fn advance(&self, s: &mut System) -> Option<()> {
         let work = s.daemon.work?;
-        let (what, plan) = (work.what, self.plan(work.what.mode));
+        let what = work.what;
+        let plan = self.plan(work.what.mode);
         let mut done = true;
         match plan[work.at] {
             Step::Fence => self.fence(s, what),
@@ -330,7 +331,8 @@ impl Protocol {
 
     /// A writer's next step.
     fn write(&self, s: &mut System, w: usize) -> Option<()> {
-        let (value, owner) = (TENANTS + w, self.owners[TENANTS + w]);
+        let value = TENANTS + w;
+        let owner = self.owners[TENANTS + w];
         let fence = s.daemon.fences[owner];
         s.writers[w] = match s.writers[w] {
             Writer::Idle if self.conditional[w] => Writer::Told(fence.epoch),

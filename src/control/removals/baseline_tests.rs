@@ -66,7 +66,8 @@ fn baseline(generation: u64) -> Baseline {
 
 fn assert_restore_keeps_value(is_open_in_backup: bool) {
     let Some(server) = EtcdServer::shared() else { return };
-    let (dir, settings) = (tempfile::tempdir().unwrap(), server.settings());
+    let dir = tempfile::tempdir().unwrap();
+    let settings = server.settings();
     let start = || open(&dir.path().join("store"), &Coordinator::Etcd(settings.clone()));
     let ledger = EtcdLedger::new(&settings).unwrap();
     let host = start();
@@ -129,7 +130,8 @@ fn outdated_snapshot(snapshot: &Path, settings: &EtcdSettings) -> Vec<(String, S
 #[test]
 fn a_snapshot_that_has_caught_up_keeps_no_note_that_etcd_lacks() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (dir, settings) = (tempfile::tempdir().unwrap(), server.settings());
+    let dir = tempfile::tempdir().unwrap();
+    let settings = server.settings();
     let snapshot = dir.path().join("snapshot");
     outdated_snapshot(&snapshot, &settings);
     let host = open(&snapshot, &Coordinator::Etcd(settings));
@@ -143,7 +145,8 @@ fn a_snapshot_that_has_caught_up_keeps_no_note_that_etcd_lacks() {
 #[test]
 fn a_bump_does_not_cancel_a_removal_that_a_snapshot_has_missed() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (dir, settings) = (tempfile::tempdir().unwrap(), server.settings());
+    let dir = tempfile::tempdir().unwrap();
+    let settings = server.settings();
     let snapshot = dir.path().join("snapshot");
     let backup = outdated_snapshot(&snapshot, &settings);
     // This is a start that ends before it has removed anything.

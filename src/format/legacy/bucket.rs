@@ -63,7 +63,8 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
         return Err(Malformed::Empty.into());
     }
     let mut reader = FieldReader::<WINDOW_BYTES>::new(read, Span { offset: 0, bytes: index_bytes });
-    let (mut keys, mut places) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut places = Vec::new();
     while let Some(field) = reader.next()? {
         match field.number {
             KEY => keys.push((reader.read(field.bytes()?)?.into_boxed_slice(), field.bytes()?)),
@@ -75,7 +76,8 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
     if keys.len() != places.len() {
         return Err(Malformed::Uneven { keys: keys.len(), places: places.len() }.into());
     }
-    let (mut index, mut free) = (Index::default(), 0);
+    let mut index = Index::default();
+    let mut free = 0;
     for ((key, key_span), [key_at, key_bytes, value_bytes]) in keys.into_iter().zip(places) {
         let offset =
             key_at.checked_add(key_bytes).filter(|_| key_at >= free && key_bytes == key.len() as u64);

@@ -61,7 +61,8 @@ mod tests {
         let key = StorageKey::new(&b"k"[..]).unwrap();
         let short = write(&mut Vec::new(), &key, &mut &b"abc"[..], 4).unwrap_err();
         assert_eq!(short.kind(), io::ErrorKind::UnexpectedEof);
-        let (mut out, mut value) = (Vec::new(), &b"abcdef"[..]);
+        let mut out = Vec::new();
+        let mut value = &b"abcdef"[..];
         write(&mut out, &key, &mut value, 4).unwrap();
         assert_eq!((out.as_slice(), value), (&b"\x0a\x01k\x12\x04abcd"[..], &b"ef"[..]));
     }

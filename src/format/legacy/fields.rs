@@ -104,7 +104,8 @@ pub(super) struct FieldReader<'a, const WINDOW: usize> {
 impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
     /// Reads the message that is `message` of what `read` reads.
     pub(super) fn new(read: ReadAt<'a>, message: Span) -> Self {
-        let (at, window) = (message.offset, [0; WINDOW]);
+        let at = message.offset;
+        let window = [0; WINDOW];
         FieldReader { read, end: message.end(), at, field_at: at, window, window_at: 0, window_bytes: 0 }
     }
 
@@ -142,7 +143,8 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
 
     /// Padding with zero groups is taken as protobuf takes it, up to ten bytes in all.
     fn varint(&mut self) -> Result<u64, Stop> {
-        let (mut value, mut shift) = (0, 0);
+        let mut value = 0;
+        let mut shift = 0;
         loop {
             let byte = self.byte()?;
             if shift == 63 && byte > 1 {
@@ -254,7 +256,8 @@ mod tests {
 
     #[test]
     fn padding_is_taken_and_overflow_is_not() {
-        let (overflow, cut) = (Err(Malformed::Varint { at: 0 }), Err(Malformed::Cut { at: 0 }));
+        let overflow = Err(Malformed::Varint { at: 0 });
+        let cut = Err(Malformed::Cut { at: 0 });
         assert_eq!(take(&[0x85, 0x00]), (Ok(5), 2));
         assert_eq!(take(b"\x85\x80\x80\x80\x80\x80\x80\x80\x80\x00"), (Ok(5), 10));
         assert_eq!(take(b"\x85\x80\x80\x80\x80\x80\x80\x80\x80\x80"), (overflow, 10));

@@ -51,7 +51,9 @@ impl LegacyPath {
     /// Parses a path relative to the fsdir; `None` for what neither layout can name.
     pub fn parse(path: &[u8]) -> Option<LegacyPath> {
         let mut parts = path.split(|b| *b == b'/');
-        let (first, second, name) = (parts.next()?, parts.next()?, parts.next()?);
+        let first = parts.next()?;
+        let second = parts.next()?;
+        let name = parts.next()?;
         if parts.next().is_some() {
             return None;
         }

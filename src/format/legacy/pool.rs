@@ -67,7 +67,10 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
     let read = |buf: &mut [u8], at| index.read_at(buf, at);
     let found = || -> Result<PoolIndex, Stop> {
         let mut reader = FieldReader::<WINDOW_BYTES>::new(&read, Span { offset: 0, bytes: index_bytes });
-        let (mut version, mut end, mut state, mut evicted) = (0, 0, None, HashSet::new());
+        let mut version = 0;
+        let mut end = 0;
+        let mut state = None;
+        let mut evicted = HashSet::new();
         while let Some(field) = reader.next()? {
             match field.number {
                 1 => version = field.value()?,
@@ -82,7 +85,9 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
         }
         let state = state.filter(|s| s.bytes >= STATE_BYTES as u64).ok_or(Malformed::Cut { at: 0 })?;
         let head = reader.read(Span { bytes: STATE_BYTES as u64, ..state })?;
-        let (shift, capacity, nodes) = (u64_at(&head, 8), u64_at(&head, 16), u32_at(&head, 44));
+        let shift = u64_at(&head, 8);
+        let capacity = u64_at(&head, 16);
+        let nodes = u32_at(&head, 44);
         let nodes_at = state.offset + STATE_BYTES as u64;
         // Behind the nodes is a number for each.
         if shift >= 32 || state.end() - nodes_at != u64::from(nodes) * (NODE_BYTES as u64 + 4) {
@@ -125,8 +130,11 @@ impl PoolIndex {
         if extent.bytes < HEAD_BYTES as u64 || !read_exactly(pool, &mut head, extent.offset)? {
             return Ok(Err(cut));
         }
-        let (key_bytes, value_bytes) = (u64::from(u32_at(&head, 0)), u64::from(u32_at(&head, 4)));
-        let (sequence, flags, sum) = (u64_at(&head, 8), u32_at(&head, 16), u32_at(&head, 20));
+        let key_bytes = u64::from(u32_at(&head, 0));
+        let value_bytes = u64::from(u32_at(&head, 4));
+        let sequence = u64_at(&head, 8);
+        let flags = u32_at(&head, 16);
+        let sum = u32_at(&head, 20);
         if sequence >= self.end {
             return Ok(Ok(None));
         }

@@ -187,7 +187,8 @@ mod tests {
         let keys = [&b"a/b"[..], b"", b"\0", b"x\0y", b"default", &[b'k'; MAX_KEY_BYTES]];
         for name in ["default", "tenantA"] {
             for bytes in keys {
-                let (tenant, key) = (Tenant::new(name.as_bytes()).unwrap(), Key::new(bytes).unwrap());
+                let tenant = Tenant::new(name.as_bytes()).unwrap();
+                let key = Key::new(bytes).unwrap();
                 let scoped = StorageKey::scoped(&tenant, &key);
                 assert_eq!(scoped.owner(), Ok((tenant.clone(), key.clone())));
                 let bare = StorageKey::bare(&tenant, &key);

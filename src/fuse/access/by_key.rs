@@ -118,7 +118,8 @@ impl AccessControl {
     /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
     /// judged by `by-key`'s mode.
     pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
-        let (mut at, mut wants) = (self.tree.governing(dir), wants);
+        let mut at = self.tree.governing(dir);
+        let mut wants = wants;
         if self.records.is_tenant_dir(at) {
             return Ok(());
         }

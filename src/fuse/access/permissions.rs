@@ -78,7 +78,8 @@ impl AccessControl {
         let dir = self.tree.governing(dir);
         let gone = || Error::new(Kind::NotFound, "no such directory any more");
         let above = self.tree.attr(dir)?.ok_or_else(gone)?.attr;
-        let (inherited_bits, default) = (above.mode & libc::S_ISGID, self.kept_acl(who, dir, KEPT_DEFAULT)?);
+        let inherited_bits = above.mode & libc::S_ISGID;
+        let default = self.kept_acl(who, dir, KEPT_DEFAULT)?;
         let (access, mode) =
             default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
         let gid = if inherited_bits == 0 { who.gid } else { above.gid };

@@ -86,7 +86,8 @@ impl AttributeEditor {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             editor.tickets.end_retry(who);
             let attr = editor.view.keeping_length(id, attr, size.is_some());
-            let (key, later) = (editor.key_with_outdated_entry(id, &set), Arc::clone(editor));
+            let key = editor.key_with_outdated_entry(id, &set);
+            let later = Arc::clone(editor);
             editor.scheduler.after_forgetting_or(
                 FORGET_WAIT,
                 key.and_then(|key| editor.view.last_name(key)),
@@ -177,7 +178,8 @@ impl AttributeEditor {
 
     /// Sets owner, mode and times, and brings the ACL in line with the mode.
     pub(super) fn set_attributes(&self, who: Caller, id: NodeId, set: &SetAttr) -> Result<()> {
-        let (mut set, changes_owner) = (*set, set.uid.or(set.gid).is_some());
+        let changes_owner = set.uid.or(set.gid).is_some();
+        let mut set = *set;
         let only_times = set.mode.is_none() && !changes_owner;
         if only_times && (set.atime, set.mtime) == (SetTime::Keep, SetTime::Keep) {
             return Ok(());

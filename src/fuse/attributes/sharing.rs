@@ -78,7 +78,8 @@ impl AttributeEditor {
         else {
             return Ok(());
         };
-        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.disk.has_acls());
+        let set = SetAttr::guard_of(&os::stat(&*from)?);
+        let has_acls = self.disk.has_acls();
         let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
         let files = written.iter().map(|other| other.file.ignoring_data());
         for other in files.filter(|other| !Arc::ptr_eq(other, &from)) {

@@ -115,8 +115,9 @@ impl FileCloser {
             }
             return reply.ok();
         };
-        let (value, attr, after) =
-            (Arc::clone(&writing), writing.attr(), self.scheduler.closing_beside(&writing));
+        let value = Arc::clone(&writing);
+        let attr = writing.attr();
+        let after = self.scheduler.closing_beside(&writing);
         let frees_room = writing.integrity.is_doomed() && !self.disk.has_ample_room();
         let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
@@ -194,16 +195,19 @@ impl FileCloser {
     }
 
     fn flush_facts(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Flush {
-        let (process, closer) = (self.opens.processes.of(who), self.opens.processes.closer(who));
+        let process = self.opens.processes.of(who);
+        let closer = self.opens.processes.closer(who);
         let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
         if may_redirect {
             // An io_uring may still hold the file.
             writing.watch_exit(process);
         }
-        let (signal, has_failed_call) = (closer.signal(), writing.integrity.has_failed_call());
+        let signal = closer.signal();
+        let has_failed_call = writing.integrity.has_failed_call();
         let program =
             (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.place().name));
-        let (program, content) = (program.flatten(), Content::from(attr));
+        let program = program.flatten();
+        let content = Content::from(attr);
         Flush { process, opened_by, signal, program, content, has_failed_call }
     }
 

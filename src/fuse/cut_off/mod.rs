@@ -109,7 +109,8 @@ struct WeakMount {
 
 impl WeakMount {
     fn reach(&self) -> Option<(Arc<DescriptorRevoker>, Route)> {
-        let (revoker, device) = (self.revoker.upgrade()?, self.device.upgrade()?);
+        let revoker = self.revoker.upgrade()?;
+        let device = self.device.upgrade()?;
         Some((revoker, Route { directory: self.directory.clone(), device }))
     }
 }

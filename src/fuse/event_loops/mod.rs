@@ -80,7 +80,9 @@ pub(super) fn start<F: Filesystem>(
     acl: SessionACL,
 ) {
     event_loops.workers.connect(&device);
-    let (weak, mut served, mut was_busy) = (Arc::downgrade(event_loops), 0, false);
+    let weak = Arc::downgrade(event_loops);
+    let mut served = 0;
+    let mut was_busy = false;
     event_loops.workers.timer().repeat(move || {
         let event_loops = weak.upgrade()?;
         let before = std::mem::replace(&mut served, event_loops.workers.requests());

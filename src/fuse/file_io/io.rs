@@ -204,7 +204,8 @@ impl FileIo {
         let handle = self.kept_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
-        let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
+        let id = handle.written_node();
+        let is_edited = handle.edited().is_some();
         match handle.writing.as_ref().filter(|_| !is_edited) {
             Some(writing) => self
                 .writer
@@ -234,7 +235,8 @@ impl FileIo {
 
     /// COPY_FILE_RANGE between two open files of the mount.
     pub(crate) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
-        let (source, target) = (self.opens.require_handle(from.fh)?, self.opens.require_handle(to.fh)?);
+        let source = self.opens.require_handle(from.fh)?;
+        let target = self.opens.require_handle(to.fh)?;
         let file = target.file_to_change()?;
         target.admitted()?;
         let content = self.content(&source, &WHOLE)?;

@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn each_daemon_knows_its_own_numbers_only() {
-        let (first, last) = (Incarnation::default(), Incarnation::LAST);
+        let first = Incarnation::default();
+        let last = Incarnation::LAST;
         let second = first.next().unwrap();
         assert_eq!((last.next(), second.number(), Incarnation::new(128)), (None, 1, None));
         for number in [0, 1, (1 << SHIFT) - 1, VIRTUAL_BIT | 7] {

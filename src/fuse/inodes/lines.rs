@@ -97,7 +97,8 @@ impl Line<'_> {
     /// A line without its end was cut off by the daemon's death, and says nothing.
     pub(super) fn parse(line: &str) -> Option<Line<'_>> {
         let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
-        let (kind, subject) = (words.next()?, words.next()?);
+        let kind = words.next()?;
+        let subject = words.next()?;
         if matches!(kind, "t" | "u" | "v") {
             let name = PutName::parse(subject)?;
             return match (kind, words.next(), words.next()) {

@@ -207,7 +207,9 @@ mod tests {
     #[test]
     fn the_next_daemon_knows_the_numbers_of_directories_that_the_kernel_has() {
         let (_dir, fs) = quiet();
-        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let store = &fs.store;
+        let top = fs.inodes.top();
+        let file = tempfile::tempfile().unwrap();
         let daemon = |n| {
             Inodes::handed(store, top, Incarnation::new(n).unwrap(), file.try_clone().unwrap(), None).unwrap()
         };
@@ -287,7 +289,9 @@ mod tests {
     #[test]
     fn a_number_is_not_mistaken_a_lap_later() {
         let (_dir, fs) = quiet();
-        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let store = &fs.store;
+        let top = fs.inodes.top();
+        let file = tempfile::tempfile().unwrap();
         let daemon = |n| Inodes::handed(store, top, Incarnation(n), file.try_clone().unwrap(), None).unwrap();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let [kept, other] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
@@ -304,7 +308,9 @@ mod tests {
     #[test]
     fn deleted_and_moved_directories_leave_the_journal() {
         let (_dir, fs) = quiet();
-        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let store = &fs.store;
+        let top = fs.inodes.top();
+        let file = tempfile::tempfile().unwrap();
         let inodes = follow(&fs, &file, None);
         let dir = store.make_dir(top, b"d", OWNER).unwrap();
         let place = crate::fuse::writes::EntryName::new(top, &b"d"[..]);
@@ -323,7 +329,9 @@ mod tests {
     #[test]
     fn the_journal_is_written_anew_in_steps_and_is_whole_after_each() {
         let (_dir, fs) = quiet();
-        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let store = &fs.store;
+        let top = fs.inodes.top();
+        let file = tempfile::tempfile().unwrap();
         let inodes =
             Inodes::handed(store, top, Incarnation::default(), file.try_clone().unwrap(), None).unwrap();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };

@@ -246,8 +246,9 @@ impl KernelCache {
     /// Each one needs a turn at its directory's lock in the kernel, and gets no more turns than one writer. So the writers must wait
     /// where they hold no lock, or the queue would grow for as long as they write.
     pub(super) fn after_catching_up(&self, home: &TenantEpoch, linked: Vec<EntryName>, then: Job) {
-        let (lane, awaited, unawaited) =
-            (Some(home.number), self.awaited.lock().clone(), self.unawaited.lock().clone());
+        let lane = Some(home.number);
+        let awaited = self.awaited.lock().clone();
+        let unawaited = self.unawaited.lock().clone();
         let Some((awaited, unawaited)) = awaited.zip(unawaited) else { return then() };
         let values = linked.len().max(1);
         let own: Vec<_> = linked.into_iter().map(|at| (self.inodes.number(at.dir), at.name)).collect();
@@ -301,9 +302,11 @@ impl KernelCache {
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
     pub(super) fn after_forgetting(&self, stale: Stale, then: impl FnOnce() + Send + 'static) {
         let Some(entry) = stale else { return then() };
-        let (parent, name) = (self.inodes.number(entry.dir), entry.name.clone());
+        let parent = self.inodes.number(entry.dir);
+        let name = entry.name.clone();
         self.stale.lock().push(entry.clone());
-        let (stale, then) = (Arc::clone(&self.stale), carry(then));
+        let stale = Arc::clone(&self.stale);
+        let then = carry(then);
         let then = Box::new(move || {
             let mut stale = stale.lock();
             if let Some(at) = stale.iter().position(|s| *s == entry) {
@@ -418,7 +421,8 @@ mod tests {
     #[test]
     fn a_close_is_answered_when_the_kernel_has_forgotten_its_entry() {
         let (_dir, fs) = quiet();
-        let (kernel, top) = (listen(&fs.cache.awaited), fs.inodes.top());
+        let kernel = listen(&fs.cache.awaited);
+        let top = fs.inodes.top();
         let answer = close(&fs.cache);
         assert!(
             matches!(answer.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty))
@@ -434,7 +438,8 @@ mod tests {
     #[test]
     fn no_close_waits_for_a_directory_that_is_being_removed() {
         let (_dir, fs) = quiet();
-        let (awaited, unawaited) = (listen(&fs.cache.awaited), listen(&fs.cache.unawaited));
+        let awaited = listen(&fs.cache.awaited);
+        let unawaited = listen(&fs.cache.unawaited);
         fs.store.accept_removal(&Removal {
             scope: Scope::Global,
             generation: Generation(1),
@@ -449,7 +454,8 @@ mod tests {
 
     /// Fills the late lane of the mount's tenant, whose thread is stuck until the returned sender is dropped. The receiver gets what it runs.
     fn fall_behind(cache: &KernelCache, count: usize) -> (mpsc::Sender<()>, mpsc::Receiver<Invalidation>) {
-        let ((unlock, locked), (sender, ran)) = (mpsc::channel(), mpsc::channel());
+        let (unlock, locked) = mpsc::channel();
+        let (sender, ran) = mpsc::channel();
         let locked = Mutex::new(locked);
         let run = move |invalidation| {
             _ = sender.send(invalidation);
@@ -466,7 +472,8 @@ mod tests {
     #[test]
     fn closes_wait_for_invalidations_while_too_many_are_queued() {
         let (_dir, fs) = quiet();
-        let (kernel, home) = (listen(&fs.cache.awaited), fs.store.home_of(fs.inodes.top()).unwrap());
+        let kernel = listen(&fs.cache.awaited);
+        let home = fs.store.home_of(fs.inodes.top()).unwrap();
         let _stuck = fall_behind(&fs.cache, MOST_QUEUED + 3 * AWAITED_PER_CLOSE);
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
@@ -481,7 +488,8 @@ mod tests {
     #[test]
     fn a_removal_invalidates_its_directories_first() {
         let (_dir, fs) = quiet();
-        let (top, owner) = (fs.inodes.top(), crate::store::Owner { mode: 0o755, uid: 0, gid: 0 });
+        let top = fs.inodes.top();
+        let owner = crate::store::Owner { mode: 0o755, uid: 0, gid: 0 };
         let dir = fs.store.make_dir(top, b"d", owner).unwrap();
         let link = fs.store.make_symlink(top, b"l", b"d", owner).unwrap();
         [dir, link].iter().for_each(|id| fs.store.retain(*id).unwrap());

@@ -25,8 +25,8 @@ pub(in crate::fuse) fn start(
     let cache = Arc::downgrade(cache);
     let workers = Arc::downgrade(workers);
     // A removal may have millions of entries, and other tenants' events and removals must not wait for them.
-    let (removals, invalidator) =
-        (Pool::on_demand("fencefs-removed", limits::REMOVALS_AT_ONCE), Arc::new(Mutex::new(invalidator)));
+    let removals = Pool::on_demand("fencefs-removed", limits::REMOVALS_AT_ONCE);
+    let invalidator = Arc::new(Mutex::new(invalidator));
     spawn("fencefs-events", move || {
         while let Ok(event) = events.recv() {
             let Some(cache) = cache.upgrade() else { return };

@@ -19,8 +19,10 @@ pub(in crate::fuse) fn drop_unused_entries(
     connection: u32,
     wait: Duration,
 ) -> Result<()> {
-    let (device, mountpoint) = (Number::of(device), mountpoint.to_owned());
-    let ((parted, is_parted), (done, is_done)) = (mpsc::channel(), mpsc::channel());
+    let device = Number::of(device);
+    let mountpoint = mountpoint.to_owned();
+    let (parted, is_parted) = mpsc::channel();
+    let (done, is_done) = mpsc::channel();
     spawn(HELD_THREADS, move || {
         // Before Linux 5.9 the thread keeps copies of the descriptors until it ends.
         drop(device.part_from_process());

@@ -26,7 +26,8 @@ const COLD_OPEN: Duration = Duration::from_micros(80);
 impl RecordLender {
     /// `FENCEFS_IOC_LOOK_UP`.
     pub(crate) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
-        let ((batch, _), (dir, _)) = (load_ioctls::parse(argument)?, self.searched(who, ino)?);
+        let (batch, _) = load_ioctls::parse(argument)?;
+        let (dir, _) = self.searched(who, ino)?;
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
             results.push(match self.published_in(dir, name) {
@@ -41,8 +42,10 @@ impl RecordLender {
     /// stops at the first name that needs its path.
     pub(crate) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
-        let (through, channel) = (self.handles_for(who, ino)?, self.channels.get(number)?);
-        let ((dir, credentials), opener) = (self.searched(who, ino)?, self.opens.processes.opener(who));
+        let through = self.handles_for(who, ino)?;
+        let channel = self.channels.get(number)?;
+        let (dir, credentials) = self.searched(who, ino)?;
+        let opener = self.opens.processes.opener(who);
         self.opens.activity.note(self.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
             self.reader.lend_value(id, opener, through, |file: &File, attr| {
@@ -50,8 +53,10 @@ impl RecordLender {
                 self.access.may_access(&credentials, id, file, attr, READ)
             })
         };
-        let (mut results, mut files) = (vec![Err(libc::EAGAIN); batch.keys.len()], Vec::new());
-        let (pace, was_cold) = (Pace::new(COLD_OPEN), channel.is_cold.swap(false, Ordering::Relaxed));
+        let mut results = vec![Err(libc::EAGAIN); batch.keys.len()];
+        let mut files = Vec::new();
+        let pace = Pace::new(COLD_OPEN);
+        let was_cold = channel.is_cold.swap(false, Ordering::Relaxed);
         let mut has_read_ahead = false;
         for (place, name) in batch.keys.iter().enumerate() {
             if (was_cold || !pace.is_quick()) && !std::mem::replace(&mut has_read_ahead, true) {
@@ -78,7 +83,8 @@ impl RecordLender {
 
     /// The directory of a request, if the caller may search it. The kernel has checked those above it.
     fn searched(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
-        let (dir, credentials) = (self.inodes.node(ino)?, who.credentials());
+        let dir = self.inodes.node(ino)?;
+        let credentials = who.credentials();
         let attr = self.records.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));

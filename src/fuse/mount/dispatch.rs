@@ -296,7 +296,8 @@ impl Filesystem for Dispatcher {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
         screen!(fs, req, reply, Asked::Mknod, About::NewName(&RequestName::new(parent, name), File));
-        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        let locked = fs.creator(req, parent, owner);
+        let name = RequestName::new(parent, name);
         fs.make_entry(locked, name, NewEntry::Node, NewMode { mode, umask }, reply);
     }
 
@@ -312,7 +313,8 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin("mkdir", Operation::Mkdir, parent);
         screen!(fs, req, reply, Asked::Mkdir, About::NewName(&RequestName::new(parent, name), Directory));
-        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        let locked = fs.creator(req, parent, owner);
+        let name = RequestName::new(parent, name);
         fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
     }
 
@@ -346,7 +348,8 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("symlink", Operation::Other, parent);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
         screen!(fs, req, reply, Asked::Symlink, About::NewName(&RequestName::new(parent, name), Symlink));
-        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        let locked = fs.creator(req, parent, owner);
+        let name = RequestName::new(parent, name);
         fs.make_entry(locked, name, link, NewMode { mode: 0o777, umask: 0 }, reply);
     }
 
@@ -388,7 +391,8 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("link", Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
-        let (locked, new) = (fs.locker(req, [newparent; 2]), RequestName::new(newparent, newname));
+        let locked = fs.locker(req, [newparent; 2]);
+        let new = RequestName::new(newparent, newname);
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
         fs.directory_editor.link(locked, ino, new, reply);
     }
@@ -634,7 +638,8 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("setxattr", Operation::Other, ino);
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
-        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
+        let name = name.as_bytes().to_vec();
+        let value = value.to_vec();
         fs.attribute_editor
             .change_xattr(who, ino, reply, move |editor, id| editor.setxattr(who, id, &name, &value, flags));
     }
@@ -685,7 +690,8 @@ impl Filesystem for Dispatcher {
             return reply.error(errno(&refusal));
         }
         screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
-        let (who, name) = (fs.caller_at(req, Call::Change, ino), name.as_bytes().to_vec());
+        let who = fs.caller_at(req, Call::Change, ino);
+        let name = name.as_bytes().to_vec();
         fs.attribute_editor
             .change_xattr(who, ino, reply, move |editor, id| editor.removexattr(who, id, &name));
     }
@@ -712,19 +718,22 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, asked, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
-                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                let who = fs.caller(req);
+                let argument = in_data.to_vec();
                 fs.scheduler.on_pool(&fs.virtual_files, Work::Change, reply, move |files| {
                     files.control_ioctl(who, v, cmd, &argument)
                 });
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
-                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                let who = fs.caller(req);
+                let argument = in_data.to_vec();
                 fs.scheduler.on_pool(&fs.resolver, Work::Lookup, reply, move |resolver| {
                     resolver.find_batch(who, v, &argument)
                 });
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
-                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                let who = fs.caller(req);
+                let argument = in_data.to_vec();
                 fs.scheduler.on_pool(&fs.attribute_editor, Work::Change, reply, move |editor| {
                     editor.retain_batch(who, v, &argument)
                 });
@@ -734,13 +743,15 @@ impl Filesystem for Dispatcher {
             }
             Inode::Node(_) if cmd == CONNECT => fs.lender.connect(fs.caller(req), ino, reply),
             Inode::Node(_) if cmd == BORROW => {
-                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                let who = fs.caller(req);
+                let argument = in_data.to_vec();
                 fs.scheduler.on_pool(&fs.lender, Work::Lookup, reply, move |lender| {
                     lender.borrow(who, ino, &argument)
                 });
             }
             Inode::Node(_) if cmd == LOOK_UP => {
-                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                let who = fs.caller(req);
+                let argument = in_data.to_vec();
                 let run = move |lender: &Arc<RecordLender>, _: &_| lender.look_up_all(who, ino, &argument);
                 fs.scheduler.schedule(&fs.lender, Plan::READ, reply, run, send);
             }

@@ -230,7 +230,8 @@ impl Mount {
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {
             Some(tenant) => store.tree().tenant_node(tenant).or_else(|_| {
-                let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+                let uid = rustix::process::geteuid().as_raw();
+                let gid = rustix::process::getegid().as_raw();
                 store.tenants().make_tenant(tenant.as_str().as_bytes(), 0o755, uid, gid)
             })?,
             None => ROOT,
@@ -382,7 +383,8 @@ impl Mount {
     /// What ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
         let hold = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
-        let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());
+        let end = Arc::clone(&self.end);
+        let mountpoint = self.mountpoint.clone();
         let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
         let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
         Ok(Stopper { end, mountpoint, number, hold: hold.transpose()? })
@@ -440,7 +442,8 @@ mod tests {
     #[test]
     fn a_mount_of_an_earlier_version_is_taken_over() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, settings) = (dir.path().join("store"), StoreSettings::default());
+        let store = dir.path().join("store");
+        let settings = StoreSettings::default();
         let removals = Removals::open(&store, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let (connections, journal) = OF_88E8885.split_once("\n\n").unwrap();
         let mut met = 0;

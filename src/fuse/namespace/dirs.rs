@@ -54,7 +54,8 @@ impl DirectoryEditor {
                 "only regular files, symbolic links and directories can be created",
             ));
         }
-        let (owner, names) = (self.access.new_owner(who, at.dir, mode)?, [&at]);
+        let owner = self.access.new_owner(who, at.dir, mode)?;
+        let names = [&at];
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
         self.namespace.give_way(at.dir, &at.name)?;

@@ -25,7 +25,8 @@ impl DirectoryEditor {
 
     /// LINK. There are no hard links, so only an unnamed file can be linked.
     pub(crate) fn link(self: &Arc<Self>, locked: Locked, ino: INodeNo, new: RequestName, reply: ReplyEntry) {
-        let (who, id) = (locked.who, self.inodes.node_or_nowhere(ino));
+        let who = locked.who;
+        let id = self.inodes.node_or_nowhere(ino);
         let Some(writing) = self.unnamed(id) else {
             // A link into another directory stands for a copy, which programs make on EXDEV. Within one directory they expect no
             // EXDEV, and fall back on EPERM (docs/clients.md names them).

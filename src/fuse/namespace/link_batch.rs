@@ -58,7 +58,8 @@ impl DirectoryEditor {
         let run = move |editor: &Arc<Self>, _: &_| may_wait().and_then(|()| editor.link_rest(&own));
         let plan = Plan { work: Work::Change, waits: true, ..Plan::READ };
         self.scheduler.schedule(self, plan, reply, run, move |editor, reply: ReplyIoctl, done| {
-            let (mut errors, links) = (call.errors.lock(), &call.batch.links);
+            let mut errors = call.errors.lock();
+            let links = &call.batch.links;
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
             // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
             let has_value = |name| {
@@ -82,7 +83,8 @@ impl DirectoryEditor {
         let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
         let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
         let (through, origin) = through.zip(origin).ok_or_else(not_unnamed)?;
-        let (batch, process) = (LinkBatch::parse(argument)?, self.opens.processes.of(who));
+        let batch = LinkBatch::parse(argument)?;
+        let process = self.opens.processes.of(who);
         let longest_name = longest_fuse_name();
         Ok(Linking { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
     }

@@ -76,7 +76,8 @@ impl DirectoryEditor {
         new: &RequestName,
         flags: RenameFlags,
     ) -> Result<Vec<Invalidation>> {
-        let (from, to) = (self.access.named(who, old)?, self.access.named(who, new)?);
+        let from = self.access.named(who, old)?;
+        let to = self.access.named(who, new)?;
         self.access.movable_by_key(&from, &to)?;
         let how = match flags {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
@@ -104,7 +105,8 @@ impl DirectoryEditor {
     }
 
     fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {
-        let (Move { from, to, how }, names) = (change, [change.from, change.to]);
+        let Move { from, to, how } = change;
+        let names = [change.from, change.to];
         self.namespace.give_way(to.dir, &to.name)?;
         // Also one that a removal has cancelled, whose writer is to get ESTALE.
         let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
@@ -113,8 +115,8 @@ impl DirectoryEditor {
             may_block("a publication by rename")?;
         }
         let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
-        let (mut source, target) =
-            (self.records.child(from.dir, &from.name), self.records.child(to.dir, &to.name));
+        let mut source = self.records.child(from.dir, &from.name);
+        let target = self.records.child(to.dir, &to.name);
         if source.is_some() {
             // A removal has taken the caller's closed temporary file, so the name belongs to the newer value.
             own.take_if(|own| {

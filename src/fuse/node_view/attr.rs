@@ -58,7 +58,8 @@ impl NodeView {
     /// a staged value counts.
     fn overwrite_through(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
         self.writes.overwrites(open.node, Write::shares_inode).into_iter().rfind(|writing| {
-            let (process, is_named) = (self.opens.processes.of(who), self.tree.is_named(open.node));
+            let process = self.opens.processes.of(who);
+            let is_named = self.tree.is_named(open.node);
             writing.state(|write| {
                 let is_writer = write.is_opener(process) || process.is_among(&write.heirs);
                 is_writer && (write.is_staged() || write.is_open() && !is_named)

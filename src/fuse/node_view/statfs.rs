@@ -26,7 +26,8 @@ impl NodeView {
         let most_keys = self.store_settings.quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
         let available = free.min(available_bytes / BLOCK);
         let longest = self.tree.longest_name(node).min(longest_fuse_name());
-        let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
+        let free_keys = most_keys.saturating_sub(keys);
+        let block = BLOCK as u32;
         reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }
 }

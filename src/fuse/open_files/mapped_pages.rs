@@ -70,7 +70,8 @@ impl MappedPages {
     /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
     pub(crate) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize, data: Option<&[u8]>) {
         let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
-        let (mut known, mut copies) = (self.pages.lock(), data.map(|data| data.chunks(page_size())));
+        let mut known = self.pages.lock();
+        let mut copies = data.map(|data| data.chunks(page_size()));
         let padded = |bytes: &[u8]| [bytes, &vec![0; page_size() - bytes.len()]].concat();
         for page in pages(inode, offset, length) {
             known.put(page, copies.as_mut().map(|copies| padded(copies.next().unwrap_or_default())));
@@ -120,7 +121,8 @@ mod tests {
     /// The second page of a file holds `aaaa` and is cached. A step without a source reads it into the cache again.
     #[test]
     fn a_write_back_changes_only_what_the_map_has_changed() {
-        let (write, fill) = ((Some(Uncached), "W"), (None, ""));
+        let write = (Some(Uncached), "W");
+        let fill = (None, "");
         for (case, steps, stored) in [
             ("the map has missed a write", vec![write, (Some(WriteBack), "aaaM")], "WaaM"),
             (
@@ -135,7 +137,9 @@ mod tests {
                 "aCCC",
             ),
         ] {
-            let (pages, file, mut tracked) = (MappedPages::default(), tempfile::tempfile().unwrap(), None);
+            let pages = MappedPages::default();
+            let file = tempfile::tempfile().unwrap();
+            let mut tracked = None;
             file.write_all_at(b"aaaa", page_size() as u64).unwrap();
             for (source, data) in [fill].into_iter().chain(steps) {
                 let Some(source) = source else {

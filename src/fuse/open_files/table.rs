@@ -270,7 +270,8 @@ impl OpenFileTable {
 
     /// Refuses an open that has taken `file` from descriptors that are kept for closes, or for other clients.
     pub(in crate::fuse) fn spare_descriptors(&self, who: Caller, file: &File) -> Result<()> {
-        let (client, mut tables) = (self.client(who), self.tables.lock());
+        let client = self.client(who);
+        let mut tables = self.tables.lock();
         tables.clients.free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
     }
 

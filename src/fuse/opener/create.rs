@@ -33,7 +33,8 @@ impl FileOpener {
         flags: Flags,
         reply: ReplyCreate,
     ) {
-        let (who, plan) = (locked.who, self.scheduler.plan_locked(locked));
+        let who = locked.who;
+        let plan = self.scheduler.plan_locked(locked);
         let run = move |opener: &Arc<Self>, reply: &_| {
             opener.create_in(Opening { who, flags, reply }, &opener.access.named(who, &name)?, mode)
         };
@@ -67,7 +68,9 @@ impl FileOpener {
     }
 
     fn try_create(&self, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
-        let (Opening { who, flags, .. }, at, names) = (op, &named.at, [&named.at]);
+        let Opening { who, flags, .. } = op;
+        let at = &named.at;
+        let names = [&named.at];
         let _name = self.writes.lock(&names, None);
         self.namespace.give_way(at.dir, &at.name)?;
         // Also what replaces a key that was evicted.

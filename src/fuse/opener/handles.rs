@@ -172,7 +172,8 @@ impl FileOpener {
 
     /// Adds a handle that reads, or edits in place.
     pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
-        let (attr, edits) = (self.view.open_attr(&open)?.attr, matches!(access, Access::Edit(_)));
+        let attr = self.view.open_attr(&open)?.attr;
+        let edits = matches!(access, Access::Edit(_));
         // A staged value is no key that could be evicted.
         if attr.nlink > 0
             && attr.size == 0
@@ -205,7 +206,8 @@ impl FileOpener {
             Access::Edit(file) => (open.file.reopened(file), None, Some(open.node)),
             Access::Write(writing) => (writing.file.clone(), Some(writing), None),
         };
-        let (client, opened_by) = (self.opens.client(op.who), op.who.tid);
+        let client = self.opens.client(op.who);
+        let opened_by = op.who.tid;
         let progress = Progress::default();
         let handle =
             Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by, progress });

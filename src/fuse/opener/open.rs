@@ -92,7 +92,8 @@ impl FileOpener {
 
     /// Opens what a lookup led to. A retry is the kernel's last, so a key that is gone by then is a miss.
     pub(super) fn open_looked_up(self: &Arc<Self>, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        let (who, only_reads) = (op.who, !op.flags.writes());
+        let who = op.who;
+        let only_reads = !op.flags.writes();
         let held = self.retries.held(who, id).filter(|_| only_reads);
         let seen = held.as_ref().and_then(|held| held.staged);
         if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.tree.is_named(id) {
@@ -231,7 +232,8 @@ impl FileOpener {
         open: &Arc<OpenInode>,
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
-        let (attr, open) = (self.view.open_attr(open)?.attr, self.publisher.enter_again(open)?);
+        let attr = self.view.open_attr(open)?.attr;
+        let open = self.publisher.enter_again(open)?;
         let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), attr.size);
         if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
             return self.join_apart(op, writing);
@@ -281,7 +283,8 @@ impl FileOpener {
     fn open_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         stall!("open.unfinished");
         let writing = open.writing.as_ref().ok_or_else(Error::raced)?;
-        let (relation, is_empty) = (writing.relation(op.who), writing.is_empty());
+        let relation = writing.relation(op.who);
+        let is_empty = writing.is_empty();
         match writing.state(|write| rules::open_staged(write, op.flags, relation, op.who.arrival, is_empty)) {
             Verdict::Join if !writing.decide(rules::is_second_put, op.who, op.flags) => {
                 self.join_staged(op, open).map(OpenedFile::claim)
@@ -295,8 +298,8 @@ impl FileOpener {
     /// One more open of an inode whose value is not published yet.
     pub(super) fn join_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         open.admitted()?;
-        let (writing, open) =
-            (open.writing.clone().ok_or_else(Error::raced)?, self.publisher.enter_again(open)?);
+        let writing = open.writing.clone().ok_or_else(Error::raced)?;
+        let open = self.publisher.enter_again(open)?;
         if op.flags.reads() {
             self.survivors.note_readable(writing.node, &writing.integrity, writing.file.ignoring_data());
         }
@@ -311,7 +314,8 @@ impl FileOpener {
     }
 
     fn open_to_read(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        let (who, opener) = (op.who, self.opens.processes.opener(op.who));
+        let who = op.who;
+        let opener = self.opens.processes.opener(op.who);
         if let Ok(open) = self.publisher.open_ref(id, None) {
             if self.tree.is_named(id) {
                 self.hits.touch(id, opener);
@@ -347,7 +351,8 @@ impl FileOpener {
     /// Opens a value to edit it in place, also one that has lost its key since the caller found or opened it. O_TRUNC comes here only
     /// through a descriptor.
     fn open_edited(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        let (who, reads) = (op.who, op.flags.is_read_write() && !op.flags.truncates());
+        let who = op.who;
+        let reads = op.flags.is_read_write() && !op.flags.truncates();
         let file = match self.editor.begin_edit_by(id, self.opens.processes.opener(who), reads)? {
             Some((file, _)) => file,
             None => {

@@ -197,7 +197,8 @@ impl FileOpener {
     /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
     fn outwait_readers(&self, op: Opening, id: NodeId) -> Result<()> {
         self.cache.note_replaced(id);
-        let (handles, until) = (self.opens.handles().into_iter(), Instant::now() + READERS_WAIT);
+        let handles = self.opens.handles().into_iter();
+        let until = Instant::now() + READERS_WAIT;
         let readers: Vec<u64> =
             handles.filter(|(_, h)| h.written_node() == id).map(|(number, _)| number).collect();
         let is_read = || readers.iter().any(|number| self.opens.handle(*number).is_some());
@@ -245,8 +246,8 @@ impl FileOpener {
     /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
     /// of which each writes its own.
     pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
-        let (old, _open) =
-            (Value::of(made.node, made.file.ignoring_data())?, self.publisher.enter_again(made)?);
+        let old = Value::of(made.node, made.file.ignoring_data())?;
+        let _open = self.publisher.enter_again(made)?;
         if made.backing.is_none() {
             self.cache.note_replaced(made.node);
         }

@@ -84,7 +84,8 @@ fn close(fs: &TestFs, opened: &OpenedFile) {
 fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
     replace(fs, 0, false);
     let newest = Arc::new(AtomicU32::new(0));
-    let (theirs, replaced) = (Arc::clone(fs), Arc::clone(&newest));
+    let theirs = Arc::clone(fs);
+    let replaced = Arc::clone(&newest);
     let writer = thread::spawn(move || {
         for value in 1..=4 {
             replace(&theirs, value, value % 2 == 0);
@@ -135,7 +136,8 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
 #[test]
 fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     let (_dir, fs) = quiet();
-    let (flags, writer) = (libc::O_WRONLY | libc::O_TRUNC, Caller::new(0, 0, READER.tid - 1));
+    let flags = libc::O_WRONLY | libc::O_TRUNC;
+    let writer = Caller::new(0, 0, READER.tid - 1);
     replace(&fs, 0, false);
     let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
     let overwrite = || {

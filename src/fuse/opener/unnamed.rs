@@ -48,7 +48,9 @@ const ATTR_TTL: Duration = Duration::from_millis(50);
 impl FileOpener {
     /// TMPFILE. The kernel holds no lock for it.
     pub(crate) fn tmpfile(self: &Arc<Self>, locked: Locked, mode: NewMode, flags: Flags, reply: ReplyCreate) {
-        let (who, [dir, _], reply) = (locked.who, locked.dirs, OpenReply::Create(reply));
+        let who = locked.who;
+        let [dir, _] = locked.dirs;
+        let reply = OpenReply::Create(reply);
         if !matches!(self.inodes.inode(dir), Inode::Node(id) if id != ROOT) {
             // Programs fall back to a named file on this errno, and `by-key` takes one.
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));

@@ -41,7 +41,8 @@ impl ValuePublisher {
         let is_created_by_path = writing.state(|write| write.inode == InodeUse::Created { by_key: false });
         staged.is_late = is_created_by_path && (!still_open || writing.state(Write::is_deferred));
         let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
-        let (at, published) = (writing.place(), self.writer.publish(&mut staged, still_open));
+        let at = writing.place();
+        let published = self.writer.publish(&mut staged, still_open);
         if published.is_ok() {
             stall!("close.published");
             writing.step(Event::Committed);

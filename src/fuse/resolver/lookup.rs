@@ -161,7 +161,8 @@ impl NameResolver {
     fn hold_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
         if let Some(open) = self.opens.node(node).filter(|_| self.tree.is_pending(node)) {
             let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
-            let (file, home) = (Arc::clone(open.file.ignoring_data()), Arc::clone(&open.home));
+            let file = Arc::clone(open.file.ignoring_data());
+            let home = Arc::clone(&open.home);
             return Ok(Some(Held { node, kind, file, home, staged: Some(seen) }));
         }
         if self.records.is_attached(node) || self.reader.verifies_first(node) {

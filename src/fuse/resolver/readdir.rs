@@ -151,7 +151,8 @@ impl NameResolver {
             }
         };
         // Tenants stand in the order in which the start found them.
-        let (cookies, by_key) = (self.inodes.cookies_of(dir), self.inodes.virtual_number(ino).is_some());
+        let cookies = self.inodes.cookies_of(dir);
+        let by_key = self.inodes.virtual_number(ino).is_some();
         let mut at = if offset < FIRST_COOKIE {
             offset
         } else {
@@ -225,7 +226,8 @@ impl NameResolver {
     /// Notes that a directory is listed; the new files there that this caller sees. While there are any, the kernel keeps no listing.
     fn note_listing(&self, who: Caller, id: NodeId) -> Vec<EarlyEntry> {
         self.cache.note_listed(id);
-        let (created, mut early) = (self.writes.creating(id, None), BTreeMap::new());
+        let created = self.writes.creating(id, None);
+        let mut early = BTreeMap::new();
         if !created.is_empty() {
             self.cache.note_listed_early(id);
         }

@@ -86,7 +86,9 @@ impl RequestScheduler {
             .for_each(|w| self.publisher.publish_unasked(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
-        let (deadline, mut busy, mut wait) = (Instant::now() + CLOSE_WAIT_MOST, None, CLOSE_WAIT);
+        let deadline = Instant::now() + CLOSE_WAIT_MOST;
+        let mut busy = None;
+        let mut wait = CLOSE_WAIT;
         while !self.writes.wait_for(&nodes, wait) && Instant::now() < deadline {
             wait *= 2;
             let busy = busy.get_or_insert_with(proc_task::event_loops);

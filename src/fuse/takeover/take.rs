@@ -223,7 +223,8 @@ impl Takeover {
 /// An answer without the flag that refuses file handles. The first daemon's choice of it holds, whatever a later one answers. Daemons
 /// up to version 0.4 do not set it, and would refuse to follow an answer that has it.
 fn binding_part(answer: &[u8]) -> Vec<u8> {
-    let (mut answer, flag) = (answer.to_vec(), (InitFlags::FUSE_NO_EXPORT_SUPPORT.bits() >> 32) as u32);
+    let mut answer = answer.to_vec();
+    let flag = (InitFlags::FUSE_NO_EXPORT_SUPPORT.bits() >> 32) as u32;
     answer.iter_mut().skip(HIGH_FLAGS.start).zip(flag.to_ne_bytes()).for_each(|(byte, bits)| *byte &= !bits);
     answer
 }

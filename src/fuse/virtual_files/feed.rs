@@ -69,7 +69,8 @@ impl QueueCounts {
 impl VirtualFiles {
     /// Adds a reader, and returns its handle. The first one starts the feed.
     pub(super) fn open_feed(self: &Arc<Self>, who: Caller, tenant: Option<Tenant>) -> Result<u64> {
-        let (who, handle) = (who.credentials(), self.streams.new_handle());
+        let who = who.credentials();
+        let handle = self.streams.new_handle();
         let mut readers = self.streams.feed.0.lock();
         if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count() >= MOST_READERS {
             let why = format!(
@@ -124,7 +125,8 @@ impl VirtualFiles {
 
     /// Changes every reader that has not ended, and wakes those that have become ready.
     fn update_readers(&self, change: impl Fn(&mut Reader)) {
-        let (mut wakes, mut polled) = (false, Vec::new());
+        let mut wakes = false;
+        let mut polled = Vec::new();
         for reader in self.streams.feed.0.lock().values_mut().filter(|reader| !reader.has_ended) {
             let was_ready = reader.is_ready();
             change(reader);
@@ -142,7 +144,8 @@ impl VirtualFiles {
     fn feed_eviction(&self, eviction: &Eviction) {
         // A reader that is told must not find the key in the kernel's cache.
         self.cache.forget_attributes(eviction.node);
-        let (may_list, line) = (self.may_list(eviction), eviction_line(eviction));
+        let may_list = self.may_list(eviction);
+        let line = eviction_line(eviction);
         self.update_readers(|reader| {
             if reader.tenant.as_ref().is_none_or(|own| *own == eviction.tenant) && may_list(&reader.who) {
                 reader.backlog.push(Arc::clone(&line));
@@ -195,7 +198,8 @@ impl VirtualFiles {
             None if !blocks => return reply.error(Errno::EAGAIN),
             None => {}
         }
-        let (files, mut reply) = (Arc::downgrade(self), Some(reply));
+        let files = Arc::downgrade(self);
+        let mut reply = Some(reply);
         let attempt = move |is_due: bool| {
             let Some(files) = files.upgrade() else { return true };
             let text = files.streams.feed.take(handle, size);

@@ -233,7 +233,8 @@ impl VirtualFiles {
                 Some(report::metrics(&self.removals, self.facts(None), tenant()?.as_ref()).into())
             }
             VirtualFile::Requests => {
-                let (tenant, mut requests) = (tenant()?, self.removals.requests()?);
+                let tenant = tenant()?;
+                let mut requests = self.removals.requests()?;
                 requests
                     .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
                 Some(lines(report::each_named(&self.removals, &requests)?))
@@ -380,7 +381,8 @@ impl VirtualFiles {
         self.workers.run(move || {
             // Now: an unfinished line may be carried out when its writer is gone.
             let who = who.identified();
-            let (length, is_confined) = (data.len() as u32, files.is_confined(who, v));
+            let length = data.len() as u32;
+            let is_confined = files.is_confined(who, v);
             let lines = files.streams.take_lines(fh.0, Written { who, is_confined, text: data });
             if lines.text.is_empty() {
                 return reply.written(length);

@@ -280,7 +280,8 @@ impl Streams {
         if !waits {
             return reply.error(Errno::EAGAIN);
         }
-        let (tables, mut reply) = (Arc::clone(&self.tables), Some(reply));
+        let tables = Arc::clone(&self.tables);
+        let mut reply = Some(reply);
         let attempt = move |last: bool| {
             let mut tables = tables.lock();
             let stream = tables.streams.get_mut(&handle);
@@ -387,10 +388,12 @@ impl VirtualFiles {
 
 /// Adds a line to the streams that wait for a removal whenever an attempt ends, in the order of the ends.
 pub(in crate::fuse) fn report_outcomes(files: &Arc<VirtualFiles>) {
-    let (weak, timer) = (Arc::downgrade(files), Arc::downgrade(files.workers.timer()));
+    let weak = Arc::downgrade(files);
+    let timer = Arc::downgrade(files.workers.timer());
     let reporter = Arc::new(Pool::on_demand("fencefs-outcome", 1));
     files.removals.on_outcome(move |generation| {
-        let (files, reporter) = (weak.clone(), Arc::clone(&reporter));
+        let files = weak.clone();
+        let reporter = Arc::clone(&reporter);
         let report = move || files.upgrade().iter().for_each(|files| report_outcome(files, generation));
         // By way of the timer: the caller holds a lock that the report needs.
         timer.upgrade().map(|timer| timer.once(Instant::now(), move || reporter.run(report))).is_some()
@@ -423,7 +426,8 @@ mod tests {
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let (one, other) = (streams.open(0, 1, None), streams.open(0, 1, None));
+        let one = streams.open(0, 1, None);
+        let other = streams.open(0, 1, None);
         streams.add(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.awaits(Generation(1)));

@@ -404,7 +404,8 @@ impl Machine {
     fn publish(&mut self, node: usize) {
         let Node { key, marks, own_marks, is_removed, is_torn, is_overtaken, is_touched, .. } =
             self.0.nodes[node];
-        let (inode, is_empty) = (self.write(node).inode, self.is_empty(node));
+        let inode = self.write(node).inode;
+        let is_empty = self.is_empty(node);
         self.require(!self.0.nodes[node].is_unnamed, "only a link publishes an unnamed file");
         if is_removed && !self.has(Fault::CloseIgnoresRemoval) {
             return self.discard(node);
@@ -482,7 +483,8 @@ impl Machine {
         if !is_covered && !self.has(Fault::TicketOutlivesCall) {
             self.drop_ticket(who);
         }
-        let (reserved, creating) = (self.0.tasks[who].reserved, self.created_at(key));
+        let reserved = self.0.tasks[who].reserved;
+        let creating = self.created_at(key);
         let found =
             reserved.or(creating.iter().copied().rfind(|node| self.sees(who, *node))).or(self.0.keys[key]);
         self.0.tasks[who].ticket.iter_mut().for_each(|ticket| ticket.end_walk(name(key), found.map(id)));
@@ -554,7 +556,8 @@ impl Machine {
         via: Via,
     ) -> Result<File, &'static str> {
         let file = |inode, value| Ok(File { inode, value, flags, opener: who });
-        let (call, Node { key, is_removed, .. }) = (Call::Open(flags), self.0.nodes[inode].clone());
+        let call = Call::Open(flags);
+        let Node { key, is_removed, .. } = self.0.nodes[inode].clone();
         if arrival == Arrival::Found && self.0.tasks[who].reserved.take_if(|node| *node == inode).is_some() {
             self.step(inode, Event::Claimed);
             return file(inode, inode);
@@ -620,7 +623,8 @@ impl Machine {
             _ => {}
         }
         let is_read = self.files().any(|file| file.inode == inode && file.flags == Flags(O_RDONLY));
-        let (old_bytes, is_replaced) = (self.content(old).size_bytes, old != inode);
+        let old_bytes = self.content(old).size_bytes;
+        let is_replaced = old != inode;
         let facts = Overwrite {
             flags,
             arrival,
@@ -653,7 +657,8 @@ impl Machine {
     }
 
     fn flush(&mut self, who: usize, file: File, signal: Option<i32>) -> Outcome {
-        let (task, node) = (self.0.tasks[who].clone(), file.value);
+        let task = self.0.tasks[who].clone();
+        let node = file.value;
         if file.flags.writes() && !self.has(Fault::TicketOutlivesCall) {
             self.drop_ticket(who);
         }
@@ -665,8 +670,8 @@ impl Machine {
             return Ok(String::new());
         }
         // What the manual promises, stated without the state machine.
-        let (is_opener, is_stopped) =
-            (self.write(node).is_opener(self.process(who)), task.has_execed && signal == Some(SIGTERM));
+        let is_opener = self.write(node).is_opener(self.process(who));
+        let is_stopped = task.has_execed && signal == Some(SIGTERM);
         let is_finished = self.write(node).is_deferred();
         let value = &mut self.0.nodes[node];
         match signal.filter(|_| !is_stopped && !is_finished) {

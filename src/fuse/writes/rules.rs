@@ -501,7 +501,8 @@ mod tests {
             let [is_cached, is_only_read, is_replaced, may_reopen, maps] =
                 [1, 2, 4, 8, 16].map(|b| bits & b != 0);
             let flags = Flags(O_TRUNC | if maps { O_RDWR } else { O_WRONLY });
-            let (arrival, via) = (Arrival::First, Via::Open);
+            let arrival = Arrival::First;
+            let via = Via::Open;
             let facts = Overwrite {
                 flags,
                 arrival,

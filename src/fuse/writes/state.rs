@@ -625,7 +625,8 @@ pub(super) mod tests {
 
     fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> Event {
         let content = Content { size_bytes, mtime_nanos: 0 };
-        let (opened_by, program) = (OPENER.pid, program(name));
+        let opened_by = OPENER.pid;
+        let program = program(name);
         Event::Flushed(Flush { process, opened_by, signal, program, content, has_failed_call: false })
     }
 
@@ -643,7 +644,8 @@ pub(super) mod tests {
 
     /// Runs the events and then releases every handle; the first action that decides the value.
     fn outcome(flags: i32, events: Vec<Event>) -> Action {
-        let (mut write, mut content) = (created(flags), Content::default());
+        let mut write = created(flags);
+        let mut content = Content::default();
         for event in events {
             if let Event::Flushed(flush) = &event {
                 content = flush.content;

@@ -141,7 +141,8 @@ impl<F> WriteTable<F> {
 
     /// Waits until none of these is staged, at most `wait`; whether that came.
     pub(crate) fn wait_for(&self, nodes: &[NodeId], wait: Duration) -> bool {
-        let (deadline, mut inner) = (Instant::now() + wait, self.inner.lock());
+        let deadline = Instant::now() + wait;
+        let mut inner = self.inner.lock();
         while nodes.iter().any(|node| inner.writes[node].write.is_staged()) {
             if self.changed.wait_until(&mut inner, deadline).timed_out() {
                 return false;
@@ -163,7 +164,8 @@ impl<F> WriteTable<F> {
     /// Locks the `value` of a write for its publication, once its name is not locked against that.
     pub(crate) fn lock_to_publish<'a, T>(&self, node: NodeId, value: &'a Mutex<T>) -> MutexGuard<'a, T> {
         loop {
-            let (value, mut inner) = (value.lock(), self.inner.lock());
+            let value = value.lock();
+            let mut inner = self.inner.lock();
             let write = &inner.writes[&node].write;
             if !write.is_staged() || inner.locked.get(&write.name).is_none_or(|own| *own == Some(node)) {
                 return value;

@@ -125,7 +125,9 @@ mod tests {
     /// ESTALE is returned for inode 10, named `a`. Lookups follow, and then an overwrite of an inode with its name.
     #[test]
     fn a_ticket_serves_only_its_own_call() {
-        let (a, new_a, b) = (("a", 10), ("a", 11), ("b", 20));
+        let a = ("a", 10);
+        let new_a = ("a", 11);
+        let b = ("b", 20);
         for (case, refused, lookups, (opened, inode), arrival) in [
             ("/dev/fd/N", OVERWRITE, vec![], a, Arrival::ByDescriptor),
             ("by path", OVERWRITE, vec![("a", Some(11))], new_a, Arrival::Found),

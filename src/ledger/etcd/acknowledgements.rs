@@ -66,7 +66,8 @@ impl EtcdLedger {
 
     fn to_standing(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
         let [row, _, seq, _, floors, acked, baseline] = found;
-        let (mut requested, mut marks) = (Vec::new(), BTreeMap::new());
+        let mut requested = Vec::new();
+        let mut marks = BTreeMap::new();
         for entry in &floors.kvs {
             let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
             let (floor, mark) = rows::to_floor(entry)?;
@@ -154,7 +155,8 @@ impl EtcdLedger {
     }
 
     pub(super) fn acknowledge(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
-        let (mine, mark) = (self.keys.storage(storage), self.keys.ack(storage, scope));
+        let mine = self.keys.storage(storage);
+        let mark = self.keys.ack(storage, scope);
         let session_key = self.keys.session(storage);
         let mut has_tried = false;
         self.until_committed(|| {
@@ -211,7 +213,8 @@ impl EtcdLedger {
     }
 
     pub(super) fn failed(&self, generation: Generation, error: &str) -> Result<()> {
-        let (open, fail) = (self.keys.numbered("open", generation), self.keys.numbered("fail", generation));
+        let open = self.keys.numbered("open", generation);
+        let fail = self.keys.numbered("fail", generation);
         self.until_committed(|| {
             let [waits, before, seq] = self.read_keys([&open, &fail, &self.keys.seq()])?;
             if generation == Generation(0) || generation > rows::number(&seq)? {
@@ -252,7 +255,9 @@ impl EtcdLedger {
         // early soon finds another who has not.
         let start = by.unwrap_or(Uuid::nil());
         let start_key = self.keys.storage(start).into_bytes();
-        let (mut after, mut at_once, mut is_round) = (start_key.clone(), limits::ETCD_FIRST_MARKS, false);
+        let mut after = start_key.clone();
+        let mut at_once = limits::ETCD_FIRST_MARKS;
+        let mut is_round = false;
         let [open, mut page] =
             self.read([self.keys.all("open"), self.keys.storages_after(&after).first(at_once)])?;
         let mut settled = Vec::new();

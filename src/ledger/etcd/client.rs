@@ -102,10 +102,12 @@ impl Client {
     /// The answer to a call.
     pub(super) fn call<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Failure> {
         let body = serde_json::to_vec(body).expect("plain fields have a text");
-        let (began, mut pause) = (Instant::now(), limits::ETCD_FIRST_PAUSE);
+        let began = Instant::now();
+        let mut pause = limits::ETCD_FIRST_PAUSE;
         let mut may_renew = true;
         loop {
-            let (mut last, mut misfits) = (String::new(), 0);
+            let mut last = String::new();
+            let mut misfits = 0;
             let first = self.state.lock().current;
             for n in 0..self.endpoints.len() {
                 let n = (first + n) % self.endpoints.len();
@@ -358,7 +360,8 @@ impl Access {
 /// Whether a refusal is this member's, or of this moment, or for good.
 fn judge(endpoint: &Endpoint, status: u16, refusal: Refusal) -> Attempt {
     let Refusal { code, message } = refusal;
-    let (name, message) = (endpoint.name.clone(), brief(&message));
+    let name = endpoint.name.clone();
+    let message = brief(&message);
     let says = |part: &str| message.contains(part);
     match code {
         // A member that learns is one day promoted, and one that starts has yet to hear what its cluster can. From 3.6 on the first is

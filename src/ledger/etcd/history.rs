@@ -81,7 +81,8 @@ impl EtcdLedger {
 
     pub(super) fn every_request(&self) -> Result<Vec<Request>> {
         let [requests, done, failed] = self.read_parts(["req", "done", "fail"])?;
-        let (mut done, mut failed) = (self.numbered("done", &done), self.numbered("fail", &failed));
+        let mut done = self.numbered("done", &done);
+        let mut failed = self.numbered("fail", &failed);
         let made = self.numbered("req", &requests).into_iter().map(|(generation, entry)| {
             Ok(Made {
                 generation,
@@ -98,9 +99,11 @@ impl EtcdLedger {
         let [storages, retired] = self.read_parts(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
         // Of those that are complete every target has acknowledged that was not forgotten.
-        let (mut here, mut gone) = (HistoryQuery::default(), HistoryQuery::default());
+        let mut here = HistoryQuery::default();
+        let mut gone = HistoryQuery::default();
         for made in &made {
-            let (scope, targets) = (made.row.scope()?, members.targets(made.generation));
+            let scope = made.row.scope()?;
+            let targets = members.targets(made.generation);
             let (retired, there): (Vec<Uuid>, Vec<Uuid>) =
                 targets.into_iter().partition(|id| members.is_retired(*id));
             gone.add(&scope, retired);

@@ -57,7 +57,9 @@ impl EtcdLedger {
         self.count()?;
         let mut session = self.session(next)?;
         let session_key = self.keys.session(storage);
-        let (mine, gone, seq) = (self.keys.storage(storage), self.keys.retired(storage), self.keys.seq());
+        let mine = self.keys.storage(storage);
+        let gone = self.keys.retired(storage);
+        let seq = self.keys.seq();
         let mut has_tried = false;
         let has_joined = self.until_committed(|| {
             let [found, retired, highest, bump, earlier] =
@@ -85,7 +87,8 @@ impl EtcdLedger {
             }
             session.follows = found.revision();
             // Read before `put_seen` reads the clock, so that the last contact does not predate the registration.
-            let (host, registered_ms) = (self.host.clone(), now_ms());
+            let host = self.host.clone();
+            let registered_ms = now_ms();
             let mut change = vec![self.put_session(storage, &session), self.put_seen(storage)];
             let first = match (row, claim) {
                 (Some(row), _) => row.first,

@@ -43,7 +43,8 @@ impl EtcdLedger {
             None => self.fleet_around()?,
         };
         let advice = other.map(|other| {
-            let (one, two) = (self.name_of(&other), &self.name);
+            let one = self.name_of(&other);
+            let two = &self.name;
             format!(
                 "the prefixes of the fleets {one} and {two} overlap, so their keys are mixed: move one of \
                  them (docs/removals.md says how)"

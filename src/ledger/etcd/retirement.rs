@@ -24,8 +24,11 @@ use crate::scope::{Generation, Scope};
 impl EtcdLedger {
     /// Retires a storage; with `must_be_absent` not one whose daemon runs, also if that has come up just now.
     pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
-        let (mine, gone, seq) = (self.keys.storage(storage), self.keys.retired(storage), self.keys.seq());
-        let (seen_key, session_key) = (self.keys.seen(storage), self.keys.session(storage));
+        let mine = self.keys.storage(storage);
+        let gone = self.keys.retired(storage);
+        let seq = self.keys.seq();
+        let seen_key = self.keys.seen(storage);
+        let session_key = self.keys.session(storage);
         let left_behind = if must_be_absent { self.require_absent(storage)? } else { Int(0) };
         self.until_committed(|| {
             let [found, retired, highest, seen, session] =
@@ -40,7 +43,8 @@ impl EtcdLedger {
             }
             let seen_ms = seen.one().map(rows::milliseconds).transpose()?.unwrap_or(registered_ms);
             // What was asked for until now waits for it no more; of what comes it is no target.
-            let (last, retired_ms) = (rows::number(&highest)?, now_ms());
+            let last = rows::number(&highest)?;
+            let retired_ms = now_ms();
             let row = RetiredRow { token, first, last, host, registered_ms, seen_ms, retired_ms };
             let mut compare = vec![
                 Compare::unchanged(&mine, found.revision()),

@@ -148,7 +148,8 @@ impl RequestRow {
 
     /// The request without its targets: complete where it says so.
     pub(super) fn request(&self, generation: Generation) -> Result<Request> {
-        let (scope, id) = (self.scope()?, self.id.clone());
+        let scope = self.scope()?;
+        let id = self.id.clone();
         let made = Request::made(generation, scope, self.mode, id, Vec::new(), self.submitted_ms);
         let state = if self.completed_ms.is_some() { RequestState::Complete } else { RequestState::Pending };
         Ok(Request { state, completed_ms: self.completed_ms, ..made })

@@ -101,7 +101,8 @@ impl EtcdLedger {
     /// # Errors
     /// [`Kind::NotFound`] where there is no ledger.
     pub fn bump(&self) -> Result<(Generation, Generation)> {
-        let (seq_key, bump_key) = (self.keys.seq(), self.keys.bump());
+        let seq_key = self.keys.seq();
+        let bump_key = self.keys.bump();
         self.until_committed(|| {
             let [seq, bump] = self.read_keys([&seq_key, &bump_key])?;
             if self.ledger_id.get().is_none() {
@@ -132,7 +133,8 @@ impl EtcdLedger {
         if oldest.is_empty() {
             return Ok(());
         }
-        let (mut compare, mut change) = (Vec::new(), Vec::new());
+        let mut compare = Vec::new();
+        let mut change = Vec::new();
         for (generation, entry) in &oldest {
             let key = self.keys.numbered("past", *generation);
             compare.push(Compare::unchanged(&key, entry.mod_revision));
@@ -145,7 +147,8 @@ impl EtcdLedger {
     }
 
     fn drop_requests(&self, oldest: &[(Generation, KeyValue)], requests: &[RangeResponse]) -> Result<()> {
-        let (mut compare, mut change) = (Vec::new(), Vec::new());
+        let mut compare = Vec::new();
+        let mut change = Vec::new();
         for ((generation, done), request) in oldest.iter().zip(requests) {
             let key = |kind: &str| self.keys.numbered(kind, *generation);
             compare.push(Compare::unchanged(&key("done"), done.mod_revision));

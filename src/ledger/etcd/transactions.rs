@@ -43,7 +43,8 @@ impl EtcdLedger {
     }
 
     fn ask(&self, same: Vec<Compare>, ranges: Vec<Range>) -> Result<Option<Vec<RangeResponse>>> {
-        let (asked, compares) = (ranges.len(), !same.is_empty());
+        let asked = ranges.len();
+        let compares = !same.is_empty();
         let which = Op::Range(Range::one(&self.keys.ledger_id()));
         let ranges = ranges.into_iter().map(Op::Range).chain([which.clone()]).collect();
         let txn = match compares {
@@ -106,7 +107,8 @@ impl EtcdLedger {
 
     /// Repeats what reads and commits until its commit was not overtaken by another's.
     pub(super) fn until_committed<T>(&self, mut attempt: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-        let (began, mut pause) = (Instant::now(), Duration::from_millis(1));
+        let began = Instant::now();
+        let mut pause = Duration::from_millis(1);
         loop {
             if let Some(done) = attempt()? {
                 return Ok(done);

@@ -16,7 +16,8 @@ impl EtcdLedger {
     /// Takes back the acknowledgements of removals that this disk has not applied, which makes them pending
     /// again. A snapshot lacks the removals that its original acknowledged later. Returns how many there are.
     pub(super) fn lower_watermarks(&self, disk: &StorageFile) -> Result<usize> {
-        let (storage, applied) = (disk.identity(), disk.applied());
+        let storage = disk.identity();
+        let applied = disk.applied();
         let [row, acked] =
             self.read([Range::one(&self.keys.storage(storage)), self.keys.acks_of(storage)])?;
         let first = rows::record::<StorageRow>(row.one().ok_or_else(|| no_member(storage))?)?.first;

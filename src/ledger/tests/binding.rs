@@ -22,7 +22,8 @@ fn said<T: Debug>(result: Result<T>, kind: Kind) -> String {
 #[test]
 fn a_storage_takes_part_in_one_ledger_for_good() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (mut bench, settings) = (Bench::new(), server.settings());
+    let mut bench = Bench::new();
+    let settings = server.settings();
     storage(&bench).take_part(&etcd(&settings)).unwrap();
     bench.reopen();
     let refused = said(storage(&bench).take_part(&bench.ledger()), Kind::Invalid);
@@ -51,8 +52,10 @@ fn a_request_that_is_newer_than_a_standing_is_no_loss() {
 #[test]
 fn a_storage_with_a_past_joins_after_it() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (bench, ledger) = (Bench::new(), etcd(&server.settings()));
-    let (file, own) = (storage(&bench), bench.ledger());
+    let bench = Bench::new();
+    let ledger = etcd(&server.settings());
+    let file = storage(&bench);
+    let own = bench.ledger();
     file.take_part(&own).unwrap();
     for _ in 0..5 {
         own.submit(&tenant("a"), Mode::Physical, None).unwrap();
@@ -72,7 +75,8 @@ fn a_storage_with_a_past_joins_after_it() {
 #[test]
 fn a_ledger_that_went_backwards_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (bench, settings) = (Bench::new(), server.settings());
+    let bench = Bench::new();
+    let settings = server.settings();
     let ledger = etcd(&settings);
     let file = storage(&bench);
     file.take_part(&ledger).unwrap();
@@ -89,7 +93,8 @@ fn a_ledger_that_went_backwards_is_refused() {
 #[test]
 fn a_ledger_that_forgot_a_storage_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (bench, settings) = (Bench::new(), server.settings());
+    let bench = Bench::new();
+    let settings = server.settings();
     let ledger = etcd(&settings);
     ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
     let older = ledger.dump_for_a_test();
@@ -103,7 +108,8 @@ fn a_ledger_that_forgot_a_storage_is_refused() {
 #[test]
 fn what_is_asked_is_noted_in_the_storage() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (bench, ledger) = (Bench::new(), etcd(&server.settings()));
+    let bench = Bench::new();
+    let ledger = etcd(&server.settings());
     let file = storage(&bench);
     file.take_part(&ledger).unwrap();
     ledger.raise(Generation(11)).unwrap();
@@ -119,7 +125,8 @@ fn what_is_asked_is_noted_in_the_storage() {
 #[test]
 fn a_ledger_that_went_backwards_and_on_again_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (bench, settings) = (Bench::new(), server.settings());
+    let bench = Bench::new();
+    let settings = server.settings();
     let ledger = etcd(&settings);
     let file = storage(&bench);
     file.take_part(&ledger).unwrap();
@@ -145,7 +152,8 @@ fn a_ledger_that_went_backwards_and_on_again_is_refused() {
 #[test]
 fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (bench, settings) = (Bench::new(), server.settings());
+    let bench = Bench::new();
+    let settings = server.settings();
     let ledger = etcd(&settings);
     let file = storage(&bench);
     file.take_part(&ledger).unwrap();
@@ -168,7 +176,9 @@ fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
 #[test]
 fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (one, late, settings) = (Bench::new(), Bench::new(), server.settings());
+    let one = Bench::new();
+    let late = Bench::new();
+    let settings = server.settings();
     let ledger = etcd(&settings);
     storage(&one).take_part(&ledger).unwrap();
     let older = ledger.dump_for_a_test();
@@ -176,7 +186,8 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let ledger = etcd(&settings);
     storage(&one).take_part(&ledger).unwrap();
     storage(&late).take_part(&ledger).unwrap();
-    let (mut copied, file) = (Bench::new(), storage(&one));
+    let mut copied = Bench::new();
+    let file = storage(&one);
     copied.database = None;
     std::fs::copy(one.path(), copied.path()).unwrap();
     ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
@@ -191,7 +202,8 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     assert_eq!((from, to.0), (Generation(0), limits::BUMP_GENERATIONS));
 
     for bench in [&one, &late] {
-        let (file, ledger) = (storage(bench), etcd(&settings));
+        let file = storage(bench);
+        let ledger = etcd(&settings);
         file.take_part(&ledger).unwrap();
         let standing = ledger.standing(file.identity()).unwrap();
         file.require_no_loss(&ledger, &standing).unwrap();

@@ -36,7 +36,8 @@ struct Sample {
 }
 
 fn sample(bench: &mut Bench) -> Sample {
-    let (ledger, storage) = (bench.ledger(), bench.storage);
+    let ledger = bench.ledger();
+    let storage = bench.storage;
     let file = StorageFile::open(bench.database()).unwrap();
     file.register_with(&ledger).unwrap();
     let member = bench.member();
@@ -94,7 +95,8 @@ fn whole_files_open() {
 fn flipped_bits_bring_no_older_state_back() {
     let mut bench = Bench::new();
     let sample = sample(&mut bench);
-    let (mut right, mut refused) = (0, 0);
+    let mut right = 0;
+    let mut refused = 0;
     for (bytes, stride) in [(&sample.alive, 1), (&sample.closed, 7)] {
         // The header byte by byte, its flags bit by bit, the rest here and there.
         let header = (0..320).step_by(stride).map(|at| (at, 0x01));

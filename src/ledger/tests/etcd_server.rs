@@ -45,7 +45,8 @@ impl EtcdServer {
             eprintln!("skipped: there is no etcd (install the package etcd-server)");
             return None;
         }
-        let (client, peer) = (free_port(), free_port());
+        let client = free_port();
+        let peer = free_port();
         let dir = tempfile::tempdir().unwrap().keep();
         let more: Vec<String> = more.iter().map(|m| (*m).to_owned()).collect();
         let (wrapper, pipe) = run(&dir, client, peer, &more);
@@ -116,7 +117,8 @@ fn free_port() -> u16 {
 }
 
 fn run(dir: &Path, client: u16, peer: u16, more: &[String]) -> (Child, ChildStdin) {
-    let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+    let client = format!("http://127.0.0.1:{client}");
+    let peer = format!("http://127.0.0.1:{peer}");
     let mut wrapper = Command::new("sh")
         .args(["-c", WRAPPER, "wrapper"])
         .arg(dir)

@@ -47,7 +47,8 @@ pub(crate) fn serving(say: impl Fn(&Asked) -> Say + Send + 'static) -> (String, 
 }
 
 fn answer(stream: TcpStream, say: &impl Fn(&Asked) -> Say, heard: &Heard) {
-    let (mut lines, mut length) = (BufReader::new(&stream), 0);
+    let mut lines = BufReader::new(&stream);
+    let mut length = 0;
     let mut asked = Asked { path: String::new(), token: None, body: Vec::new() };
     loop {
         let mut line = String::new();

@@ -89,7 +89,8 @@ pub(in crate::ledger) const KEPT: HistoryLimits = HistoryLimits { requests: 5, i
 
 pub(in crate::ledger) fn run(bench: &mut dyn Conforming, seed: u64, steps: usize) {
     println!("seed {seed}");
-    let (mut dice, mut list) = (Dice(seed), List::default());
+    let mut dice = Dice(seed);
+    let mut list = List::default();
     for _ in 0..steps {
         step(bench, &mut dice, &mut list);
         compare(&*bench.ledger(), &list, seed);
@@ -113,7 +114,8 @@ fn step(bench: &mut dyn Conforming, dice: &mut Dice, list: &mut List) {
         9 => {
             let Some(storage) = dice.pick(&list.live) else { return };
             // Any number of any scope: refused, or covered, or as good as one that was polled.
-            let (scope, generation) = (dice.pick(&scopes).unwrap(), dice.roll(list.made.len() + 2) as u64);
+            let scope = dice.pick(&scopes).unwrap();
+            let generation = dice.roll(list.made.len() + 2) as u64;
             let done = bench.ledger().ack(storage, &scope, Generation(generation));
             let right =
                 generation > 0 && list.made.get(generation as usize - 1).is_some_and(|m| m.scope == scope);

@@ -26,7 +26,8 @@ fn one_sequence_numbers_every_scope() {
 #[test]
 fn an_id_names_one_request_for_ever() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         let first = ledger.submit(&tenant("a"), Logical, Some("x")).unwrap();
         assert!(first.fresh);
         let again = ledger.submit(&tenant("a"), Logical, Some("x")).unwrap();
@@ -74,7 +75,8 @@ fn without_a_target_a_request_is_complete_at_once() {
 #[test]
 fn polling_changes_nothing() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         for scope in [tenant("a"), tenant("b"), tenant("a")] {
             ledger.submit(&scope, Physical, None).unwrap();
         }
@@ -89,7 +91,9 @@ fn polling_changes_nothing() {
 #[test]
 fn a_request_is_complete_when_every_target_has_acknowledged_it() {
     each(|bench| {
-        let (ledger, one, two) = (bench.ledger(), bench.member(), bench.member());
+        let ledger = bench.ledger();
+        let one = bench.member();
+        let two = bench.member();
         let before = ledger.submit(&tenant("a"), Physical, None).unwrap().request;
         assert!(before.targets.contains(&one) && before.targets.contains(&two));
         ledger.ack(one, &tenant("a"), Generation(1)).unwrap();
@@ -110,7 +114,8 @@ fn a_request_is_complete_when_every_target_has_acknowledged_it() {
 #[test]
 fn a_global_acknowledgement_covers_every_earlier_request_and_no_later_one() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         for scope in [tenant("a"), Scope::Global, tenant("b"), Scope::Global, tenant("a")] {
             ledger.submit(&scope, Physical, None).unwrap();
         }
@@ -125,7 +130,8 @@ fn a_global_acknowledgement_covers_every_earlier_request_and_no_later_one() {
 #[test]
 fn a_tenants_acknowledgement_covers_that_tenant_alone() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         for scope in [tenant("a"), Scope::Global, tenant("b"), tenant("a"), tenant("a")] {
             ledger.submit(&scope, Physical, None).unwrap();
         }
@@ -172,7 +178,8 @@ fn ids_show_what_they_are() {
 #[test]
 fn acknowledgements_only_go_forward() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         for scope in [tenant("a"), tenant("a"), tenant("b"), Scope::Global] {
             ledger.submit(&scope, Physical, None).unwrap();
         }
@@ -200,7 +207,8 @@ fn acknowledgements_only_go_forward() {
 #[test]
 fn what_is_pending_is_physical_if_anything_behind_it_is() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         ledger.submit(&tenant("a"), Physical, None).unwrap();
         ledger.submit(&tenant("a"), Logical, None).unwrap();
         ledger.submit(&tenant("b"), Logical, None).unwrap();
@@ -222,7 +230,8 @@ fn what_is_pending_is_physical_if_anything_behind_it_is() {
 #[test]
 fn a_failure_is_kept_until_the_request_is_complete() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         ledger.submit(&tenant("a"), Physical, None).unwrap();
         ledger.note_failure(Generation(1), "t/a/0: Input/output error").unwrap();
         ledger.note_failure(Generation(1), "t/a/0/ab: Input/output error").unwrap();
@@ -242,15 +251,17 @@ fn a_failure_is_kept_until_the_request_is_complete() {
 #[test]
 fn a_retired_storage_holds_up_nothing_and_is_refused() {
     each(|bench| {
-        let (ledger, gone, stays) = (bench.ledger(), bench.member(), bench.member());
+        let ledger = bench.ledger();
+        let gone = bench.member();
+        let stays = bench.member();
         ledger.submit(&tenant("a"), Physical, None).unwrap();
         ledger.submit(&tenant("b"), Physical, None).unwrap();
         ledger.ack(stays, &tenant("a"), Generation(1)).unwrap();
         assert_eq!(kind(ledger.forget(Uuid::new_v4())), Kind::NotFound);
         ledger.forget(gone).unwrap();
         ledger.forget(gone).unwrap();
-        let (first, second) =
-            (ledger.request(&by_number(1)).unwrap(), ledger.request(&by_number(2)).unwrap());
+        let first = ledger.request(&by_number(1)).unwrap();
+        let second = ledger.request(&by_number(2)).unwrap();
         assert_eq!((first.state, first.retired), (RequestState::Complete, vec![gone]));
         assert_eq!((second.state, second.retired), (RequestState::Pending, vec![gone]));
         assert_eq!(kind(ledger.poll(gone)), Kind::Stale);
@@ -264,7 +275,8 @@ fn a_retired_storage_holds_up_nothing_and_is_refused() {
 #[test]
 fn a_new_storage_owes_nothing_that_is_older_than_itself() {
     each(|bench| {
-        let (ledger, old) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let old = bench.member();
         ledger.submit(&tenant("a"), Physical, None).unwrap();
         ledger.submit(&Scope::Global, Physical, None).unwrap();
         let new = bench.member();
@@ -279,7 +291,9 @@ fn a_new_storage_owes_nothing_that_is_older_than_itself() {
 #[test]
 fn dropped_records_lose_no_removal_and_their_ids_still_answer() {
     each_keeping(HistoryLimits { requests: 3, ids: 4 }, |bench| {
-        let (ledger, prompt, late) = (bench.ledger(), bench.member(), bench.member());
+        let ledger = bench.ledger();
+        let prompt = bench.member();
+        let late = bench.member();
         ledger.submit(&tenant("waits"), Physical, Some("waits")).unwrap();
         ledger.forget(late).unwrap();
         let late = bench.member();
@@ -328,7 +342,8 @@ fn everything_survives_a_restart() {
         ledger.submit(&Scope::Global, Physical, None).unwrap();
         ledger.ack(storage, &tenant("a"), Generation(1)).unwrap();
         ledger.note_failure(Generation(2), "no such luck").unwrap();
-        let (requests, pending) = (ledger.requests().unwrap(), ledger.poll(storage).unwrap());
+        let requests = ledger.requests().unwrap();
+        let pending = ledger.poll(storage).unwrap();
         drop(ledger);
         bench.reopen();
         let ledger = bench.ledger();
@@ -342,7 +357,8 @@ fn everything_survives_a_restart() {
 #[test]
 fn no_generation_is_given_below_what_a_storage_brings_along() {
     each(|bench| {
-        let (ledger, storage) = (bench.ledger(), bench.member());
+        let ledger = bench.ledger();
+        let storage = bench.member();
         ledger.submit(&tenant("a"), Physical, None).unwrap();
         ledger.raise(Generation(40)).unwrap();
         ledger.raise(Generation(7)).unwrap();
@@ -358,7 +374,9 @@ fn no_generation_is_given_below_what_a_storage_brings_along() {
 #[test]
 fn what_is_unfinished_is_what_is_not_complete() {
     each(|bench| {
-        let (ledger, one, two) = (bench.ledger(), bench.member(), bench.member());
+        let ledger = bench.ledger();
+        let one = bench.member();
+        let two = bench.member();
         assert!(ledger.unfinished().unwrap().is_empty());
         for scope in [tenant("a"), Scope::Global, tenant("b")] {
             ledger.submit(&scope, Physical, None).unwrap();

@@ -14,7 +14,8 @@ struct Disk {
 
 impl Disk {
     fn new() -> Disk {
-        let (dir, identity) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
+        let dir = tempfile::tempdir().unwrap();
+        let identity = Uuid::new_v4();
         let path = dir.path().join("ledger.redb");
         found(&path, identity);
         Disk { _dir: dir, path, identity }
@@ -35,7 +36,8 @@ impl Disk {
 #[test]
 fn markers_are_durable_and_never_go_back() {
     let disk = Disk::new();
-    let (a, b) = (tenant("a"), tenant("b"));
+    let a = tenant("a");
+    let b = tenant("b");
     let name = |scope: &Scope| scope.tenant().unwrap().clone();
     {
         let file = disk.start();
@@ -57,7 +59,8 @@ fn markers_are_durable_and_never_go_back() {
 
 #[test]
 fn tokens_roll_at_every_start() {
-    let (bench, disk) = (Bench::new(), Disk::new());
+    let bench = Bench::new();
+    let disk = Disk::new();
     let ledger = bench.ledger();
     let mut seen = Vec::new();
     for _ in 0..3 {
@@ -74,7 +77,8 @@ fn tokens_roll_at_every_start() {
 
 #[test]
 fn a_copied_disk_is_found_out() {
-    let (bench, disk) = (Bench::new(), Disk::new());
+    let bench = Bench::new();
+    let disk = Disk::new();
     let ledger = bench.ledger();
     disk.start().register_with(&ledger).unwrap();
     let copy = disk.copy();
@@ -90,7 +94,8 @@ fn a_copied_disk_is_found_out() {
 
 #[test]
 fn a_lost_answer_locks_no_storage_out() {
-    let (bench, disk) = (Bench::new(), Disk::new());
+    let bench = Bench::new();
+    let disk = Disk::new();
     let ledger = bench.ledger();
     for happened in [true, false, true, true, false, false] {
         let file = disk.start();
@@ -128,7 +133,8 @@ fn a_file_that_was_taken_away_takes_no_more_records() {
         ledger.register(bench.storage, &[], Uuid::new_v4()).unwrap();
         ledger.submit(&tenant("a"), Mode::Physical, Some("kept")).unwrap();
         let file = StorageFile::open(bench.database()).unwrap();
-        let (path, aside) = (bench.path(), bench.dir.path().join("aside"));
+        let path = bench.path();
+        let aside = bench.dir.path().join("aside");
         std::fs::rename(&path, &aside).unwrap();
         if copied {
             std::fs::copy(&aside, &path).unwrap();
@@ -165,7 +171,8 @@ fn a_file_is_not_exchanged_by_an_error_of_the_disk() {
     let bench = Bench::new();
     let ledger = bench.ledger();
     ledger.register(bench.storage, &[], Uuid::new_v4()).unwrap();
-    let (path, aside) = (bench.path(), bench.dir.path().join("aside"));
+    let path = bench.path();
+    let aside = bench.dir.path().join("aside");
     std::fs::copy(&path, &aside).unwrap();
     bench.database().faults.plan(0, 1, libc::EIO);
     ledger.submit(&tenant("a"), Mode::Physical, None).unwrap_err();
@@ -182,7 +189,8 @@ fn a_file_that_goes_during_a_commit_makes_no_answer() {
     let bench = Bench::new();
     let ledger = bench.ledger();
     ledger.register(bench.storage, &[], Uuid::new_v4()).unwrap();
-    let (path, aside) = (bench.path(), bench.dir.path().join("aside"));
+    let path = bench.path();
+    let aside = bench.dir.path().join("aside");
     let from = path.clone();
     let to = aside.clone();
     fail::cfg_callback("ledger.submit", move || std::fs::rename(&from, &to).unwrap()).unwrap();

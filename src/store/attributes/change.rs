@@ -38,7 +38,9 @@ pub struct SetAttr {
 impl SetAttr {
     /// A change that sets the owner, group and permission bits to those of `attr`, and keeps the times.
     pub fn guard_of(attr: &Attr) -> SetAttr {
-        let (mode, uid, gid) = (Some(attr.mode & 0o7777), Some(attr.uid), Some(attr.gid));
+        let mode = Some(attr.mode & 0o7777);
+        let uid = Some(attr.uid);
+        let gid = Some(attr.gid);
         SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep }
     }
 }
@@ -269,7 +271,8 @@ impl AttributeWriter {
     /// Returns whether the value had a time to live of its own before.
     pub(crate) fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
         self.change_value(id, "only values can have a time to live, not directories", |file, _| {
-            let (old, before) = (own_ttl(file)?, os::stat(file)?.allocated_bytes());
+            let old = own_ttl(file)?;
+            let before = os::stat(file)?.allocated_bytes();
             self.lifetimes.set_ttl_of(file, seconds)?;
             // Space is reserved after the write, because only the write shows whether the attribute fits in the
             // inode or takes a block. If the space is refused, the old time to live is restored.

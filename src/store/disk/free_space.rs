@@ -113,7 +113,8 @@ impl Disk {
     /// The size and free space of the backing filesystem, each reduced by `--min-free`. The store treats what
     /// remains as its whole disk: it evicts before that space runs out, and refuses writes once it has.
     pub(in crate::store) fn usable_space(&self) -> Result<FsSpace> {
-        let (space, set_aside) = (self.data().space()?, self.min_free_bytes());
+        let space = self.data().space()?;
+        let set_aside = self.min_free_bytes();
         Ok(FsSpace {
             total_bytes: space.total_bytes.saturating_sub(set_aside),
             available_bytes: space.available_bytes.saturating_sub(set_aside),

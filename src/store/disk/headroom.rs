@@ -69,7 +69,8 @@ mod tests {
     fn a_shortage_is_remembered_after_the_disk_has_room_again() {
         let headroom = Headroom::default();
         let sample = |mib: u64| {
-            let (total_bytes, available_bytes) = (100 << 30, mib << 20);
+            let total_bytes = 100 << 30;
+            let available_bytes = mib << 20;
             headroom.note(&FsSpace { total_bytes, available_bytes, total_inodes: 0, available_inodes: 0 });
             headroom.ample_now()
         };

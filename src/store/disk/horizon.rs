@@ -96,7 +96,8 @@ impl Horizon {
         let data: &Dir = disk.data();
         let text = os::xattr_get(data, XATTR, 256)?;
         let noted = text.as_deref().and_then(parse);
-        let (mut is_copy, mut is_cut_off) = (false, false);
+        let mut is_copy = false;
+        let mut is_cut_off = false;
         if let Some((at, then)) = noted {
             // If the data directory was created later than the horizon stored on it, the store must have been copied.
             // A time in the future says only that the clock was set back.

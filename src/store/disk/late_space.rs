@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn the_disk_is_synced_once_after_an_eviction_a_write_or_a_pause() {
-        let (space, begin) = (LateSpace::default(), Instant::now());
+        let space = LateSpace::default();
+        let begin = Instant::now();
         let syncs = |now| {
             let mut has_synced = false;
             let sync = || {

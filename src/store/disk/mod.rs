@@ -288,7 +288,8 @@ fn probe_record_bytes(staging: &Dir) -> Result<usize> {
             Err(e) if matches!(e.errno(), libc::ENOSPC | libc::E2BIG | libc::ERANGE) => Ok(false),
             Err(e) => Err(e),
         };
-        let (mut least, mut most) = (0, record::MAX_XATTR_BYTES);
+        let mut least = 0;
+        let mut most = record::MAX_XATTR_BYTES;
         // On a full disk the probe proves nothing, since its write fails for lack of space whatever the filesystem's
         // limit is. So assume the record format's limit there too.
         if fits(most)? || staging.space()?.available_bytes < limits::FULL_DISK_BYTES {

@@ -58,7 +58,8 @@ impl Disk {
         let Some((mode, _)) = ready.wanted.filter(|_| is_due) else { return };
         ready.to_make -= 1;
         drop(ready);
-        let (name, made_at) = (format!("ready.{}", self.next_serial()), Timespec::now());
+        let name = format!("ready.{}", self.next_serial());
+        let made_at = Timespec::now();
         if let Ok(file) = self.staging.create_file(&name, mode) {
             self.ready.lock().files.push_back(ReadyFile { name, file, mode, made_at });
         }

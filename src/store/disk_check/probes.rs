@@ -53,8 +53,8 @@ impl DiskCheck {
         let disk_check = Arc::downgrade(self);
         let signal = Arc::clone(self.disk.health().signal());
         let run = move || {
-            let (mut pause, mut sync_due) =
-                (limits::DISK_PROBE_INTERVAL, Instant::now() + limits::SYNC_INTERVAL);
+            let mut pause = limits::DISK_PROBE_INTERVAL;
+            let mut sync_due = Instant::now() + limits::SYNC_INTERVAL;
             let mut failed_checks = 0_u64;
             while signal.wait(pause) {
                 let Some(disk_check) = disk_check.upgrade() else { return };
@@ -93,7 +93,8 @@ impl DiskCheck {
         const SYNCING: &str = "cannot sync the store, so recent writes may not be on the disk";
         let health = self.disk.health();
         self.disk.look_for_hidden_quota();
-        let (known, needs_recovery) = (health.errors(), health.is_failed() || health.has_loss());
+        let known = health.errors();
+        let needs_recovery = health.is_failed() || health.has_loss();
         let probed = probe(self.disk.data()).and_then(|()| self.require_part(layout::DATA));
         let probed = probed.inspect_err(|e| health.fail(e));
         self.errors.note_work("the store is damaged", &self.require_parts());
@@ -165,7 +166,8 @@ impl DiskCheck {
     /// Deletes every value that a write error may have damaged. Requests are served meanwhile, and miss such values.
     fn drop_lost_values(&self) -> Result<()> {
         let lost_values = || self.disk.health().status().lost_values;
-        let (before, mut outcome) = (lost_values(), Ok(()));
+        let before = lost_values();
+        let mut outcome = Ok(());
         for id in self.index.nodes_where(is_value) {
             if self.removing.is_stopping() {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));

@@ -173,7 +173,8 @@ impl ValueEditor {
         let packed = read_record_attribute(file)?;
         let Some(packed) = packed else { return Err(absent(&place.key)) };
         let mut record = Record::decode(&packed)?;
-        let (mut attr, mut _reservation) = (os::stat(file)?, None);
+        let mut attr = os::stat(file)?;
+        let mut _reservation = None;
         if record.editing || record.payload_bytes != attr.size_bytes {
             let growth_bytes = attr.size_bytes.saturating_sub(record.payload_bytes);
             self.index.lock().traffic.count_written(locked.tenant_epoch.number, growth_bytes);

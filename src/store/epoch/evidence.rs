@@ -184,7 +184,8 @@ impl Evidence {
         if listed.has_others || self.of(shard) != before {
             return;
         }
-        let (changed, at) = (nanoseconds(times.changed), nanoseconds(times.listed));
+        let changed = nanoseconds(times.changed);
+        let at = nanoseconds(times.listed);
         let mut known = self.known.lock();
         self.groups(shard).zip(&listed.sums).for_each(|(group, sum)| known.set(group, *sum));
         if at.saturating_sub(changed) > limits::CLOCK_STEP.as_nanos() as i64 {
@@ -261,7 +262,8 @@ mod tests {
     #[test]
     fn a_sum_covers_the_records_that_are_known_and_no_others() {
         for evidence in BOTH.map(Evidence::new) {
-            let (a, b) = (entry(1, 10), entry(2, 11));
+            let a = entry(1, 10);
+            let b = entry(2, 11);
             for (digest, inode) in [(1, 10), (2, 11), (3, 12)] {
                 evidence.add(Digest::from_u128(digest), inode);
             }

@@ -251,9 +251,11 @@ mod tests {
     /// Races a removal against two writers of the old epoch and one of the new. `leave` releases a lease, and
     /// `shut` closes the fence.
     fn removal_beside_writers(leave: fn(Lease), shut: fn(&Fence)) {
-        let (fence, written) = (Fence::new(Epoch(0)), Arc::new(AtomicU32::new(0)));
+        let fence = Fence::new(Epoch(0));
+        let written = Arc::new(AtomicU32::new(0));
         let write = |epoch: Epoch| {
-            let (fence, written) = (Arc::clone(&fence), Arc::clone(&written));
+            let fence = Arc::clone(&fence);
+            let written = Arc::clone(&written);
             move || {
                 while let Err(e) = fence.enter(epoch).map(|lease| {
                     point();

@@ -78,7 +78,8 @@ impl TenantEpoch {
 
     /// Returns the tenant's state for a later `epoch`, with the same fence and counters.
     pub(in crate::store) fn after(&self, epoch: Epoch) -> TenantEpoch {
-        let (top, fence) = (self.top.clone(), Arc::clone(&self.fence));
+        let top = self.top.clone();
+        let fence = Arc::clone(&self.fence);
         let next = TenantEpoch::at(top, self.tenant.clone(), self.number, epoch, self.shards, fence);
         TenantEpoch { counters: Arc::clone(&self.counters), ..next }
     }

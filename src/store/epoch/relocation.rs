@@ -71,7 +71,8 @@ impl Plan {
     /// Registers the record stored under `key` with each step of the rename that will move it. Returns the key that the
     /// record will have after the last step.
     pub(in crate::store) fn add(&mut self, tenant: &Tenant, mut key: Key, kind: RecordKind) -> Key {
-        let (mut taken_by, old_bytes) = (Vec::new(), key.as_bytes().len());
+        let mut taken_by = Vec::new();
+        let old_bytes = key.as_bytes().len();
         for (one, followers) in &mut self.moves {
             if let Some(moved) = one.apply(&key, kind) {
                 key = moved;

@@ -143,7 +143,8 @@ mod tests {
     /// The table agrees with a plain list of the last evictions, while it grows and shrinks.
     #[test]
     fn ghosts_agree_with_a_list() {
-        let (mut ghosts, mut model) = (Ghosts::default(), VecDeque::<(u64, u8)>::new());
+        let mut ghosts = Ghosts::default();
+        let mut model = VecDeque::<(u64, u8)>::new();
         let mut random = 0x9e37_79b9_7f4a_7c15_u64;
         for step in 0..60_000_u64 {
             random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);

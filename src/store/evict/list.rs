@@ -158,7 +158,8 @@ impl<T: Copy + Default> Links<T> {
         ask: &mut dyn FnMut(Slot) -> VictimVerdict,
     ) -> (Option<Slot>, Option<SkipRange>) {
         let saved = list.skip_ranges.get(scope);
-        let (mut longest, mut passed) = (None, None);
+        let mut longest = None;
+        let mut passed = None;
         let mut at = list.cold;
         while let Some(entry) = self.entry(at) {
             let mut next = entry.hotter;
@@ -236,7 +237,8 @@ mod tests {
 
     #[test]
     fn a_slot_is_linked_at_the_given_position() {
-        let (mut entries, mut list) = (Links::default(), List::default());
+        let mut entries = Links::default();
+        let mut list = List::default();
         for (slot, at, expected) in [
             (2, Position::HotEnd, &[2][..]),
             (0, Position::HotEnd, &[2, 0]),
@@ -252,7 +254,8 @@ mod tests {
     #[test]
     fn both_directions_agree_whatever_goes_first() {
         for removals in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-            let (mut entries, mut list) = (Links::default(), List::default());
+            let mut entries = Links::default();
+            let mut list = List::default();
             for slot in [2, 0, 1] {
                 entries.link(&mut list, slot, (), Position::HotEnd);
             }
@@ -268,7 +271,9 @@ mod tests {
 
     #[test]
     fn a_walk_goes_on_where_it_was_whatever_leaves_the_list() {
-        let (mut entries, mut list, mut walk) = (Links::default(), List::default(), Walk::default());
+        let mut entries = Links::default();
+        let mut list = List::default();
+        let mut walk = Walk::default();
         (0..6).for_each(|slot| entries.link(&mut list, slot, (), Position::HotEnd));
         let mut step = |entries: &mut Links<()>, list: &List, most| {
             let mut seen = Vec::new();
@@ -287,7 +292,8 @@ mod tests {
 
     #[test]
     fn the_sentinels_are_unknown_slots() {
-        let (mut entries, mut list) = (Links::default(), List::default());
+        let mut entries = Links::default();
+        let mut list = List::default();
         entries.link(&mut list, 0, (), Position::HotEnd);
         entries.unlink(&mut list, NIL);
         entries.unlink(&mut list, ABSENT);

@@ -132,7 +132,8 @@ impl Policy for Mq {
     }
 
     fn insert(&mut self, slot: Slot, admission: Admission) {
-        let (old, ghost) = (self.links.get(slot), self.ghosts.take(admission.key));
+        let old = self.links.get(slot);
+        let ghost = self.ghosts.take(admission.key);
         let frequency = old.map_or(1, |old| old.frequency).max(ghost.map_or(1, Heat::incremented));
         self.place(slot, self.just_used(frequency), admission.after);
         match (ghost, old) {
@@ -203,7 +204,8 @@ impl Policy for Mq {
     }
 
     fn order_later(&self) -> Later {
-        let (links, queues) = (self.links.clone(), self.queues.clone());
+        let links = self.links.clone();
+        let queues = self.queues.clone();
         Box::new(move || {
             let all = queues.iter().flat_map(|list| links.iter(list));
             all.filter_map(|s| Some((s, links.get(s)?.heat()))).collect()

@@ -343,7 +343,9 @@ impl Order {
 
     /// Takes a snapshot of all slots, which can be listed without the index lock. It copies the whole order.
     pub fn all_later(&self) -> Later {
-        let (mut all, rest, young) = (self.protected.all(), self.policy.order_later(), self.young.all_held());
+        let mut all = self.protected.all();
+        let rest = self.policy.order_later();
+        let young = self.young.all_held();
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {

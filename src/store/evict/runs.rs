@@ -334,7 +334,8 @@ mod tests {
 
     #[test]
     fn runs_are_bounded_in_length_and_number() {
-        let (mut runs, mut at) = (Runs::default(), Instant::now());
+        let mut runs = Runs::default();
+        let mut at = Instant::now();
         let mut put = |process, key| {
             at += Duration::from_micros(1);
             let by = Use { opener: Opener(process), directory: 0, at };

@@ -344,7 +344,8 @@ fn policies_agree_with_a_list() {
     for name in [PolicyName::Lru, PolicyName::LruChain, PolicyName::Mq, PolicyName::MqChain] {
         let queues = if MULTI.contains(&name) { 4 } else { 1 };
         let mut model = Model { name, queues: vec![Vec::new(); queues], ghosts: Vec::new(), clock: 0 };
-        let (mut policy, mut random) = (policy(name), Random(7));
+        let mut policy = policy(name);
+        let mut random = Random(7);
         for step in 0..20_000 {
             let slot = random.below(24) as Slot;
             let after = Some(random.below(24) as Slot).filter(|a| *a != slot);
@@ -426,7 +427,8 @@ fn searches_agree_with_a_list() {
     const SLOTS: usize = 200;
     let tenant_of = |slot: Slot| slot % 3;
     for name in ALL {
-        let (mut policy, mut random) = (policy(name), Random(11));
+        let mut policy = policy(name);
+        let mut random = Random(11);
         let mut pinned = [false; SLOTS];
         let mut saved = 0;
         for step in 0..30_000 {

@@ -199,7 +199,8 @@ mod tests {
 
     #[test]
     fn the_oldest_keys_expire_by_age_or_when_too_many_are_young() {
-        let (mut young, begin) = (YoungKeys::default(), Instant::now());
+        let mut young = YoungKeys::default();
+        let begin = Instant::now();
         for (slot, tenant) in [(7, 1), (3, 2), (5, 1), (9, 1)] {
             young.insert(slot, tenant, Youth::Closed, None, begin);
         }
@@ -248,7 +249,9 @@ mod tests {
 
     #[test]
     fn what_is_held_is_counted_and_given_back_once() {
-        let (mut young, now, heat) = (YoungKeys::default(), Instant::now(), Heat::new(1, 3));
+        let mut young = YoungKeys::default();
+        let now = Instant::now();
+        let heat = Heat::new(1, 3);
         young.insert(1, 1, Youth::Closed, Some(NodeId(8)), now);
         young.insert(2, 1, Youth::Closed, None, now);
         young.hold(1, heat);

@@ -58,7 +58,8 @@ impl Pressure {
     /// The number of empty directories to reclaim: those over the allowance, plus an eighth of the allowance, so that the
     /// next mkdir does not trigger another reclaim at once.
     fn excess(self, tally: &DirectoryTally, cost: Cost) -> usize {
-        let (empty, allowed) = (tally.empty(cost), self.allowance(cost));
+        let empty = tally.empty(cost);
+        let allowed = self.allowance(cost);
         if empty > allowed { empty - allowed + allowed / 8 } else { 0 }
     }
 }
@@ -157,8 +158,9 @@ impl Evicting {
     fn reclaim_if_unused(&self, id: NodeId) -> Result<bool> {
         let mut index = self.index.lock();
         let node = index.linked(id)?;
-        let (parent, name, is_cached) =
-            (index.parent_of(node), node.name.clone(), node.is_cached_directory());
+        let parent = index.parent_of(node);
+        let name = node.name.clone();
+        let is_cached = node.is_cached_directory();
         if !index.dir(id)?.is_idle(Instant::now()) {
             return Ok(false);
         }

@@ -130,7 +130,8 @@ impl Evicting {
         let before = own();
         let Ok(space) = self.disk.space() else { return u64::MAX };
         let after = own();
-        let (own, written) = (before.0.max(after.0), before.1.max(after.1));
+        let own = before.0.max(after.0);
+        let written = before.1.max(after.1);
         if self.disk.min_free_deficit(&space) > written {
             return u64::MAX;
         }
@@ -191,7 +192,8 @@ mod tests {
 
     #[test]
     fn evictions_stop_while_others_take_what_they_free() {
-        let (mut relief, mut now) = (Relief::default(), Instant::now());
+        let mut relief = Relief::default();
+        let mut now = Instant::now();
         let mut others = 100 * MIB;
         let mut evicted = 0;
         // Simulate a program that takes each MiB as soon as it is freed, trying every 10 ms for an hour.
@@ -213,7 +215,8 @@ mod tests {
 
     #[test]
     fn what_was_written_and_given_up_is_not_others() {
-        let (mut relief, now) = (Relief::default(), Instant::now());
+        let mut relief = Relief::default();
+        let now = Instant::now();
         relief.most(DiskUse { written_bytes: 300 * MIB, ..of_others(100 * MIB) }, 16 * MIB, now);
         assert_eq!(relief.most(of_others(400 * MIB), 16 * MIB, now), u64::MAX);
         // Growth beyond the 300 MiB that the store wrote must be another program's, so eviction pauses.
@@ -236,7 +239,8 @@ mod tests {
 
     #[test]
     fn a_margin_between_shortages_does_not_hide_a_program_that_fills_the_disk() {
-        let (mut relief, now) = (Relief::default(), Instant::now());
+        let mut relief = Relief::default();
+        let now = Instant::now();
         // The program takes 10 MiB a second, and uses up the margin every 10 seconds.
         let allowed = [0, 1, 2]
             .map(|n| relief.most(of_others(n * 100 * MIB), 64 * MIB, now + Duration::from_secs(n * 10)));
@@ -245,7 +249,8 @@ mod tests {
 
     #[test]
     fn what_others_take_slowly_is_given() {
-        let (mut relief, mut now) = (Relief::default(), Instant::now());
+        let mut relief = Relief::default();
+        let mut now = Instant::now();
         for n in 0..1000 {
             assert_eq!(relief.most(of_others(n * MIB), 64 * MIB, now), u64::MAX);
             now += limits::RELIEF_QUIET * 2;

@@ -28,7 +28,8 @@ impl<'a> Swap<'a> {
             Limit::Inodes => adds.keys,
             Limit::DiskBytes => {
                 // One block is for what the store's own directories grow.
-                let (mut credits, needs) = (evicting.swap_credits.lock(), adds.bytes + BLOCK_BYTES);
+                let mut credits = evicting.swap_credits.lock();
+                let needs = adds.bytes + BLOCK_BYTES;
                 // A credit ends with the shortage that it has lessened.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
                 credits.extend((credit > needs).then(|| (tenant, credit - needs)));

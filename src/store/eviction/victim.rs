@@ -68,7 +68,8 @@ impl Evicting {
         if reason == Reason::Expired && !self.lifetimes.is_expired_on_disk(locked)? {
             return Ok(false);
         }
-        let (index, id) = (self.index.lock(), locked.id);
+        let index = self.index.lock();
+        let id = locked.id;
         // A value that has outgrown its quota is evicted even if it is pinned or being written.
         let is_free = |node: &Node| reason == Reason::Overgrown || !node.pinned && !index.is_in_use(id);
         let is_kept = index.is_never_evicted(id) && !matches!(reason, Reason::Expired | Reason::Overgrown);
@@ -101,9 +102,12 @@ impl Evicting {
         reason: Reason,
         modified: Option<Timespec>,
     ) -> Result<u64> {
-        let (mut index, id) = (self.index.lock(), locked.id);
+        let mut index = self.index.lock();
+        let id = locked.id;
         let node = index.linked(id)?;
-        let (parent, name, bytes) = (index.id_of(node.parent), node.name.clone(), node.blocks * 512);
+        let parent = index.id_of(node.parent);
+        let name = node.name.clone();
+        let bytes = node.blocks * 512;
         let report = self.events.eviction(&index, id, reason);
         index.traffic.count_eviction(locked.tenant_epoch.number, id.slot(), bytes, modified);
         index.give_room_to_evictor(id);

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn only_the_least_recent_thread_is_forgotten() {
-        let (threads, most) = (ClientThreads::default(), limits::THREADS_REMEMBERED as u32);
+        let threads = ClientThreads::default();
+        let most = limits::THREADS_REMEMBERED as u32;
         let mark = |tid| threads.change(tid, |thread| std::mem::replace(&mut thread.creates_in_place, true));
         assert!((0..most).chain([0]).all(|tid| mark(tid).1.is_none()));
         assert!(mark(most).1.is_some_and(|forgotten| forgotten.creates_in_place));

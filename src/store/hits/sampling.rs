@@ -67,7 +67,8 @@ impl HitCounter {
 
     /// The estimates of the store and its tenants; or of one tenant alone.
     pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
-        let (index, store_quota) = (self.index.lock(), self.quotas.quota_bytes());
+        let index = self.index.lock();
+        let store_quota = self.quotas.quota_bytes();
         let estimator = self.sizing.0.lock();
         let mut report =
             SizingReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };

@@ -272,7 +272,8 @@ impl Import<'_> {
 
     /// Fails if the missing values do not fit without eviction. Runs before anything is copied.
     fn check_capacity(&self, rows: &[ImportRow]) -> Result<()> {
-        let (mut all, mut tenants) = (Usage::default(), BTreeMap::<Tenant, Usage>::new());
+        let mut all = Usage::default();
+        let mut tenants = BTreeMap::<Tenant, Usage>::new();
         for row in rows {
             let (tenant, key) = self.owner(row)?;
             if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
@@ -413,7 +414,8 @@ impl Import<'_> {
     }
 
     fn report(&self, row: &ImportRow, what: ImportIssue) -> Result<()> {
-        let (path, owner) = (self.path(row).into(), Some(self.owner(row)?));
+        let path = self.path(row).into();
+        let owner = Some(self.owner(row)?);
         let at = row.layout.place().map(|place| place.key_at);
         self.summary.lock().findings.push(ImportFinding { path, at, owner, what });
         Ok(())
@@ -450,7 +452,8 @@ fn no_room(e: Error) -> Error {
 /// Adds the parent directories of `key` to the index. Returns `false` if a value has the path of one of them.
 fn imply(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
     let Some(path) = key.path() else { return Ok(true) };
-    let (mut at, mut parts) = (index.tenants[number as usize].node, path.peekable());
+    let mut at = index.tenants[number as usize].node;
+    let mut parts = path.peekable();
     while let Some(part) = parts.next()
         && parts.peek().is_some()
     {
@@ -474,7 +477,9 @@ fn has_same_bytes(from: &File, span: Span, there: &File) -> Result<bool> {
         return Ok(false);
     }
     let buffer_bytes = span.bytes.min(limits::SUM_BUFFER_BYTES as u64) as usize;
-    let (mut a, mut b, mut done) = (vec![0; buffer_bytes], vec![0; buffer_bytes], 0);
+    let mut a = vec![0; buffer_bytes];
+    let mut b = vec![0; buffer_bytes];
+    let mut done = 0;
     while done < span.bytes {
         let n = (span.bytes - done).min(buffer_bytes as u64) as usize;
         let read = |file: &File, buffer: &mut [u8], at: u64| match file.read_exact_at(buffer, at) {

@@ -80,7 +80,8 @@ impl Index {
     /// Tells the eviction order that a value has got its name, by a link or a rename.
     pub fn published(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let (by, key) = (self.by(id, opener), self.key_hash(id.slot()));
+            let by = self.by(id, opener);
+            let key = self.key_hash(id.slot());
             let tenant = self.order_tenant(id);
             let (order, is_linked) = self.order_and_links(tenant.number);
             order.published_in(tenant, id, key, by, is_linked);
@@ -91,7 +92,9 @@ impl Index {
     /// Tells the eviction order that a value was just closed, and may be renamed next.
     pub(in crate::store) fn finished(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let (by, key, tenant) = (self.by(id, opener), self.key_hash(id.slot()), self.order_tenant(id));
+            let by = self.by(id, opener);
+            let key = self.key_hash(id.slot());
+            let tenant = self.order_tenant(id);
             let (order, is_linked) = self.order_and_links(tenant.number);
             order.finished_in(tenant, id, key, by, is_linked);
             if is_temporary_name(&self.at(id.slot()).name) {

@@ -54,7 +54,8 @@ impl Sums {
         if node.state != NodeState::Linked {
             return;
         }
-        let (bytes, is_below_tenant) = (node.blocks * 512, node.parent != ROOT_SLOT);
+        let bytes = node.blocks * 512;
+        let is_below_tenant = node.parent != ROOT_SLOT;
         let tenant = self.tenants.entry(node.tenant).or_default();
         count(&mut tenant.usage.bytes, bytes);
         count(&mut tenant.usage.keys, node.dir.is_none().into());

@@ -19,7 +19,8 @@ impl Checked {
             if has_ended {
                 return None;
             }
-            let (mut index, mut items) = (self.lock(), Vec::new());
+            let mut index = self.lock();
+            let mut items = Vec::new();
             has_ended = batch(&mut index, &mut items);
             Guard::unlock_fair(index);
             Some(items)
@@ -71,12 +72,14 @@ impl Checked {
         &self,
         describe: impl Fn(&Index, NodeId, Heat) -> Option<T>,
     ) -> impl Iterator<Item = T> {
-        let (mut walk, mut seen) = (OrderWalk::default(), Sparse::<u64>::default());
+        let mut walk = OrderWalk::default();
+        let mut seen = Sparse::<u64>::default();
         self.in_batches(move |index, found| {
             let mut slots = Vec::new();
             let has_ended = index.order.walk(&mut walk, limits::ORDERED_AT_ONCE, &mut slots);
             for (slot, heat) in slots {
-                let (bits, bit) = (seen.at_mut(slot as usize / 64), 1 << (slot % 64));
+                let bits = seen.at_mut(slot as usize / 64);
+                let bit = 1 << (slot % 64);
                 if std::mem::replace(bits, *bits | bit) & bit == 0 {
                     found.extend(describe(index, index.id_of(slot), heat));
                 }

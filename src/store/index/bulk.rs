@@ -105,7 +105,8 @@ impl Slots {
     /// An empty group for the slots that were taken since the last one.
     pub(in crate::store) fn end_group(&mut self) -> Group {
         let first = std::mem::replace(&mut self.group_from, self.next);
-        let (slots, hasher) = (first as Slot..self.next as Slot, self.hasher.clone());
+        let slots = first as Slot..self.next as Slot;
+        let hasher = self.hasher.clone();
         Group { slots, hasher, nodes: Vec::new(), keys: Vec::new(), notes: Notes::default() }
     }
 }
@@ -126,7 +127,8 @@ impl Group {
         if self.nodes.is_empty() {
             self.nodes.reserve_exact(self.slots.len());
         }
-        let (slot, notes) = (self.slots.start + self.nodes.len() as Slot, &mut self.notes);
+        let slot = self.slots.start + self.nodes.len() as Slot;
+        let notes = &mut self.notes;
         notes.hashes.push(self.hasher.hash_one((parent.node.slot(), name)));
         notes.positions.push(Position { dir: parent.node.slot(), cookie, entry: slot });
         match dir {
@@ -237,15 +239,18 @@ impl<'a> BulkLoad<'a> {
 
     /// Builds a table of all names, old and new, and the listings of the directories that get entries.
     fn names_and_listings(&mut self) -> Result<(SplitTable<Slot>, Vec<Listing>)> {
-        let (positions, hashes) =
-            (std::mem::take(&mut self.notes.positions), std::mem::take(&mut self.notes.hashes));
-        let (nodes, hasher, first) = (&self.index.nodes, &self.index.hasher, self.first as Slot);
+        let positions = std::mem::take(&mut self.notes.positions);
+        let hashes = std::mem::take(&mut self.notes.hashes);
+        let nodes = &self.index.nodes;
+        let hasher = &self.index.hasher;
+        let first = self.first as Slot;
         let name_of = |slot: Slot| nodes.name_of(slot);
         let hash_of = |slot: &Slot| hasher.hash_one(name_of(*slot));
         let mut names = SplitTable::default();
         names.reserve(self.index.names.len() + hashes.len(), hash_of);
         self.index.names.iter().for_each(|slot| names.insert_unique(hash_of(slot), *slot, hash_of));
-        let (step, mut listings) = (LongStep::begin(Phase::Indexing), Vec::new());
+        let step = LongStep::begin(Phase::Indexing);
+        let mut listings = Vec::new();
         let work = |task: Task<'_>| match task {
             Task::Listings(positions) => listings_of(positions),
             Task::Names(mut share) => {
@@ -302,7 +307,8 @@ impl Drop for BulkLoad<'_> {
 fn listings_of(mut positions: Vec<Position>) -> Result<Vec<Listing>> {
     positions.sort_unstable();
     let listing = |entries: &[Position]| {
-        let (mut children, mut next_cookie) = (Children::default(), FIRST_COOKIE);
+        let mut children = Children::default();
+        let mut next_cookie = FIRST_COOKIE;
         for &Position { cookie, entry, .. } in entries {
             if !(next_cookie..u64::MAX).contains(&cookie) {
                 return Err(contradiction("two of its entries have the same place in a listing"));

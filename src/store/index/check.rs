@@ -92,7 +92,8 @@ impl Guard<'_> {
         let Some(index) = guard.index.as_deref().filter(|_| is_due) else {
             return;
         };
-        let (nodes, paid) = (index.nodes.len(), guard.of.paid.fetch_add(NODES_A_CHANGE, Ordering::Relaxed));
+        let nodes = index.nodes.len();
+        let paid = guard.of.paid.fetch_add(NODES_A_CHANGE, Ordering::Relaxed);
         if nodes <= SMALL || paid >= nodes {
             guard.of.paid.store(0, Ordering::Relaxed);
             assert_eq!(index.check(), [""; 0], "the index does not hold together after a change");
@@ -129,7 +130,8 @@ fn amount(usage: Usage) -> String {
 impl Index {
     /// Recomputes every total and follows every link. Returns a sentence for each inconsistency.
     pub fn check(&self) -> Vec<String> {
-        let (mut found, mut sums) = (Vec::new(), Sums::default());
+        let mut found = Vec::new();
+        let mut sums = Sums::default();
         for slot in 2..self.nodes.len() as Slot {
             sums.add(self.at(slot));
             self.check_node(slot, &mut found);
@@ -175,7 +177,8 @@ impl Index {
             }
         };
         let mut total = Usage { bytes: self.trash_bytes, keys: 0 };
-        let (mut pinned_bytes, mut reserved_bytes) = (0, 0);
+        let mut pinned_bytes = 0;
+        let mut reserved_bytes = 0;
         let keys = |n: u64| format!("{n} keys that take space");
         let pinned = |n: u64| format!("{n} pinned bytes");
         for (sum, tenant) in sums.iter().zip(self.tenants.iter()) {
@@ -203,7 +206,8 @@ impl Index {
     /// Checks that a linked node is found by its name and listed by its parent, and that the eviction order and the expiry
     /// queue have the node only if they should.
     pub(in crate::store) fn check_node(&self, slot: Slot, found: &mut Vec<String>) {
-        let (node, id) = (self.at(slot), self.id_of(slot));
+        let node = self.at(slot);
+        let id = self.id_of(slot);
         let is_key = node.state == NodeState::Linked && node.dir.is_none();
         match (self.order.contains(slot), is_key) {
             (true, false) => found.push(format!("node {slot} is in the eviction order but is not a key")),
@@ -229,7 +233,8 @@ impl Index {
     /// Follows every directory's listing, the eviction order and the expiry queue from end to end.
     fn check_lists(&self, found: &mut Vec<String>) {
         for (slot, dir) in self.linked_slots().filter_map(|slot| Some((slot, self.at(slot).dir.as_ref()?))) {
-            let (mut children, mut subdirs) = (0, 0);
+            let mut children = 0;
+            let mut subdirs = 0;
             for child in dir.children.slots().map(|child| self.at(child)) {
                 children += usize::from(child.state == NodeState::Linked && child.parent == slot);
                 subdirs += u32::from(child.dir.is_some());

@@ -160,7 +160,9 @@ mod tests {
     #[test]
     fn entries_agree_with_a_map() {
         let mut random = Random(7);
-        let (mut children, mut map, mut next) = (Children::default(), BTreeMap::new(), 3_u64);
+        let mut children = Children::default();
+        let mut map = BTreeMap::new();
+        let mut next = 3_u64;
         for step in 0..60_000_u32 {
             // Grow, shrink, and grow again, with occasional cookie jumps that no offset can hold.
             let removes = random.below(100) < if step / 10_000 % 2 == 0 { 30 } else { 80 };

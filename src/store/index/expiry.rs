@@ -84,7 +84,8 @@ impl Deadlines {
 
     /// Checks that the queue has no further entries.
     pub(super) fn check_length(&self) -> Option<String> {
-        let (lives, queued) = (self.lives.len(), self.queue.len());
+        let lives = self.lives.len();
+        let queued = self.queue.len();
         (lives != queued)
             .then(|| format!("{lives} keys have a time to live, but the expiry queue has {queued} entries"))
     }
@@ -141,10 +142,12 @@ impl Index {
         slots: usize,
         most: usize,
     ) -> (Vec<NodeId>, Slot) {
-        let (mut found, mut slot) = (Vec::new(), at);
+        let mut found = Vec::new();
+        let mut slot = at;
         let end = self.nodes.len().min((at as usize).saturating_add(slots)) as Slot;
         while slot < end && found.len() < most {
-            let (node, id) = (self.at(slot), self.id_of(slot));
+            let node = self.at(slot);
+            let id = self.id_of(slot);
             let of_tenant =
                 || self.tenants.get(node.tenant as usize).is_some_and(|t| t.ttl_seconds.is_some());
             let is_value = node.state == NodeState::Linked && node.dir.is_none();
@@ -168,8 +171,8 @@ pub(in crate::store) fn time_between(from: Timespec, to: Timespec) -> Duration {
         return Duration::ZERO;
     }
     let seconds = to.sec.saturating_sub(from.sec) as u64;
-    let (to_nanos, from_nanos) =
-        (Duration::from_nanos(to.nsec.into()), Duration::from_nanos(from.nsec.into()));
+    let to_nanos = Duration::from_nanos(to.nsec.into());
+    let from_nanos = Duration::from_nanos(from.nsec.into());
     Duration::from_secs(seconds).saturating_add(to_nanos).saturating_sub(from_nanos)
 }
 
@@ -185,7 +188,9 @@ mod tests {
     fn turns_come_in_order_and_each_key_has_one() {
         let mut deadlines = Deadlines::default();
         let life = Life { changed: at(1, 0), own_seconds: None };
-        let (a, b, c) = (NodeId(1), NodeId(2), NodeId(3));
+        let a = NodeId(1);
+        let b = NodeId(2);
+        let c = NodeId(3);
         for (id, due_at) in [(a, at(30, 0)), (b, at(10, 5)), (c, at(10, 4)), (a, at(20, 0))] {
             deadlines.set(id, life, due_at);
         }

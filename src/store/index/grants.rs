@@ -48,7 +48,8 @@ impl Index {
 
     /// Returns all usage that counts against the store's quota: records, publications in progress and grants.
     pub(in crate::store) fn promised(&self) -> Usage {
-        let (charged, granted) = (self.charged(), self.granted());
+        let charged = self.charged();
+        let granted = self.granted();
         Usage {
             bytes: (charged.bytes + self.reserved_bytes).saturating_add(granted.bytes),
             keys: charged.keys + self.reserved_keys + granted.keys,

@@ -64,7 +64,8 @@ pub(in crate::store) fn link(
 ) -> Result<NodeId> {
     let tenant = index.tenant_of(parent)?.home.number;
     let above = index.dir(parent)?;
-    let (attr, dirty) = (above.attr, above.dirty);
+    let attr = above.attr;
+    let dirty = above.dirty;
     let is_value = dir.is_none();
     let kind = match dir {
         Some(_) => RecordKind::Directory,

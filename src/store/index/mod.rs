@@ -269,7 +269,8 @@ impl Index {
             self.unlink_for_later(old, now)?;
         }
         let dir = self.dir_mut(parent)?;
-        let (cookie, was_empty) = (place.unwrap_or(dir.next_cookie), dir.children.is_empty());
+        let cookie = place.unwrap_or(dir.next_cookie);
+        let was_empty = dir.children.is_empty();
         if place.is_some() {
             dir.children.insert(cookie, slot);
         } else {
@@ -326,7 +327,8 @@ impl Index {
     /// Removes a linked node from its parent's list and the table of names.
     fn detach(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         let slot = id.slot();
-        let (parent, cookie) = (self.nodes[slot as usize].parent, self.nodes[slot as usize].cookie);
+        let parent = self.nodes[slot as usize].parent;
+        let cookie = self.nodes[slot as usize].cookie;
         let is_dir = self.nodes[slot as usize].dir.is_some();
         let hash = self.hash(parent, &self.nodes[slot as usize].name);
         self.names.remove(hash, |&s| s == slot);
@@ -385,9 +387,12 @@ impl Index {
         now: Timespec,
     ) -> Result<()> {
         let node = self.linked(id)?;
-        let (tenant, kind, pinned) = (node.tenant, node.kind, self.is_pinned_for_ever(id));
+        let tenant = node.tenant;
+        let kind = node.kind;
+        let pinned = self.is_pinned_for_ever(id);
         let dir = node.dir.as_ref().map(|d| Directory::new(d.attr, d.recorded));
-        let (life, until) = (self.deadlines.of(id), self.retained_until(id));
+        let life = self.deadlines.of(id);
+        let until = self.retained_until(id);
         let copy = self.add_pending(parent, name, tenant, kind, dir);
         self.link(copy, blocks, now)?;
         self.set_pinned(copy, pinned)?;
@@ -401,7 +406,8 @@ impl Index {
     /// Exchanges the places of two linked nodes.
     pub fn exchange(&mut self, a: NodeId, b: NodeId, now: Timespec) -> Result<()> {
         let place = |node: &Node| (node.parent, node.name.clone(), node.cookie);
-        let (a_place, b_place) = (place(self.linked(a)?), place(self.linked(b)?));
+        let a_place = place(self.linked(a)?);
+        let b_place = place(self.linked(b)?);
         // Move `a` out of the way, to a temporary name in its directory. The name is too long to collide with any key.
         let parking = vec![b'/'; MAX_KEY_BYTES + 1];
         self.relink(a, self.id_of(a_place.0), &parking, now)?;
@@ -487,7 +493,10 @@ impl Index {
     /// Sets a linked node's size in 512-byte blocks, and updates the usage totals.
     pub fn set_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
-        let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant, node.pinned);
+        let old = node.blocks * 512;
+        let new = blocks * 512;
+        let tenant = node.tenant;
+        let pinned = node.pinned;
         if node.dir.is_none() && (old == 0) != (new == 0) {
             let count = self.keys_with_bytes.entry(tenant).or_default();
             *count = *count + u64::from(new > 0) - u64::from(old > 0);

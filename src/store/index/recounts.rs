@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn recounts_grow_rare_and_end_after_xfs_has_had_its_time() {
-        let (mut recounts, begin) = (Recounts::default(), Instant::now());
+        let mut recounts = Recounts::default();
+        let begin = Instant::now();
         recounts.begin(NodeId(7), begin);
         assert_eq!(recounts.take_due(begin, 9), []);
         let mut times = Vec::new();

@@ -127,7 +127,8 @@ impl Index {
 
     /// Checks the table's invariant, and returns a sentence if it is violated.
     pub(super) fn check_retentions(&self) -> Option<String> {
-        let (table, mut sums) = (&self.retentions, Retentions::default());
+        let table = &self.retentions;
+        let mut sums = Retentions::default();
         for &(until, slot) in &table.queue {
             let node = self.linked(self.id_of(slot)).ok().filter(|node| node.pinned);
             let Some(node) = node.filter(|_| table.of(slot) == Some(until)) else {

@@ -99,7 +99,8 @@ impl Index {
             return Ok(false);
         }
         let node = self.linked(id)?;
-        let (number, bytes) = (node.tenant, node.blocks * 512);
+        let number = node.tenant;
+        let bytes = node.blocks * 512;
         let key = self.key_of(id.slot())?;
         self.add_shadow(number, key, bytes);
         Ok(true)

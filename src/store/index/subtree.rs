@@ -26,7 +26,8 @@ pub(in crate::store) struct Empty {
 impl Checked {
     /// Fails if a directory rename would affect a pathless key, which the index keeps outside the tree.
     pub(in crate::store) fn refuse_pathless(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
-        let (pathless_dir, moves) = (self.lock().tenants[number as usize].unspelled, rename.moves()?);
+        let pathless_dir = self.lock().tenants[number as usize].unspelled;
+        let moves = rename.moves()?;
         let is_affected = |node: &Node| {
             let is_met = |key: &Key, is_directory| match node.name.strip_prefix(key.as_bytes()) {
                 Some(rest) if is_directory => rest.starts_with(b"/"),
@@ -72,7 +73,8 @@ impl Index {
     /// Returns a linked node and all nodes below it. Fails if there are more than `most`.
     pub(in crate::store) fn subtree(&self, id: NodeId, most: usize) -> Result<Vec<NodeId>> {
         self.linked(id)?;
-        let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
+        let mut nodes = Vec::new();
+        let mut next = vec![id.slot()];
         while let Some(slot) = next.pop() {
             let children = self.at(slot).dir.as_ref().map(|dir| &dir.children);
             if nodes.len() + next.len() + children.map_or(0, |children| children.len()) > most {
@@ -96,7 +98,8 @@ impl Index {
     /// Returns a snapshot of a linked directory, or `None` if it has entries or a value is being published
     /// into it.
     pub(in crate::store) fn empty_dir(&self, id: NodeId) -> Result<Option<Empty>> {
-        let (node, dir) = (self.linked(id)?, self.dir(id)?);
+        let node = self.linked(id)?;
+        let dir = self.dir(id)?;
         let found = Empty {
             parent: self.parent_of(node),
             name: node.name.clone(),

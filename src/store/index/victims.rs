@@ -114,7 +114,9 @@ impl Index {
     pub(super) fn count_pinned(&mut self, id: NodeId, pinned: bool) -> Result<()> {
         let node = self.linked(id)?;
         let count = |on: bool| if on { node.blocks * 512 } else { 0 };
-        let (old, new, tenant) = (count(node.pinned), count(pinned), node.tenant);
+        let old = count(node.pinned);
+        let new = count(pinned);
+        let tenant = node.tenant;
         self.retentions.forget(id.slot(), tenant, old);
         self.pinned_bytes = self.pinned_bytes - old + new;
         self.change_tenant(tenant, |t| t.pinned_bytes = t.pinned_bytes - old + new);
@@ -167,7 +169,8 @@ impl Index {
                 || except.frees_disk && (is_elsewhere || index.is_open(id))
         };
         let judge = |index: &Index, slot| {
-            let (id, node) = (index.id_of(slot), index.at(slot));
+            let id = index.id_of(slot);
+            let node = index.at(slot);
             if node.pinned || tenant.is_some_and(|t| node.tenant != t) || index.is_closed(node.tenant) {
                 return VictimVerdict::Passed;
             }
@@ -195,8 +198,11 @@ impl Index {
         {
             return Search::Found(self.id_of(slot));
         }
-        let (mut reserved, mut young, mut stepped) = (Vec::new(), Vec::new(), 0);
-        let (mut in_use, mut passed) = (Vec::new(), 0);
+        let mut reserved = Vec::new();
+        let mut young = Vec::new();
+        let mut stepped = 0;
+        let mut in_use = Vec::new();
+        let mut passed = 0;
         let found = self.order.victim(tenant, &mut |slot| {
             if passed == limits::VISITED_AT_ONCE {
                 return VictimVerdict::Goes;

@@ -22,7 +22,8 @@ impl Keeper {
         let keeper = Arc::downgrade(self);
         let signal = Arc::clone(self.quotas.keeper_signal());
         let run = move || {
-            let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
+            let mut pause = Duration::ZERO;
+            let mut directories_due = Instant::now();
             let mut memory = MemoryWatch::default();
             while signal.wait(pause) {
                 let Some(keeper) = keeper.upgrade() else { return };

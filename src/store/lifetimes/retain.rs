@@ -29,7 +29,8 @@ impl Lifetimes {
         }
         // The index comes first, so that checking the room and taking it are one step.
         let mut index = self.index.lock();
-        let (old, tenant) = (index.retained_until(id), index.linked(id)?.tenant);
+        let old = index.retained_until(id);
+        let tenant = index.linked(id)?.tenant;
         if old >= Some(until) || index.is_pinned_for_ever(id) {
             return Ok(());
         }

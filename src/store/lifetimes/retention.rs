@@ -95,7 +95,8 @@ impl Lifetimes {
         if own.never_evicts() {
             return Ok(());
         }
-        let (most, keys) = (self.most_retained(index, own), index.retentions.usage(Some(number)).keys);
+        let most = self.most_retained(index, own);
+        let keys = index.retentions.usage(Some(number)).keys;
         let (has, most, unit) = if more.bytes > 0 && own.pinned_bytes + more.bytes > most.bytes {
             (own.pinned_bytes, most.bytes, "bytes")
         } else if more.keys > 0 && keys + more.keys > most.keys {
@@ -114,10 +115,12 @@ impl Lifetimes {
     /// The most bytes that a tenant's pins and retentions may have after a new retention, and its most retained keys.
     fn most_retained(&self, index: &Index, own: &TenantEntry) -> Usage {
         let smaller = |a, b| self.quotas.level(index, a).size.min(self.quotas.level(index, b).size);
-        let (size, keys) = (smaller(Limit::Quota, Limit::DiskBytes), smaller(Limit::MaxKeys, Limit::Inodes));
+        let size = smaller(Limit::Quota, Limit::DiskBytes);
+        let keys = smaller(Limit::MaxKeys, Limit::Inodes);
         let most_percent = MOST_PERCENT.min(self.settings.quota.low_percent.saturating_sub(SPARED_PERCENT));
         let number = own.home.number;
-        let (mut reserved, mut taken) = (0_u64, 0_u64);
+        let mut reserved = 0_u64;
+        let mut taken = 0_u64;
         for other in index.tenants.iter().filter(|t| t.live && t.home.number != number) {
             reserved = reserved.saturating_add(other.guaranteed_bytes());
             taken = taken.saturating_add(other.guaranteed_bytes().max(other.pinned_bytes));
@@ -170,7 +173,8 @@ impl Lifetimes {
     pub(in crate::store) fn check_retained_growth(&self, id: NodeId, file: &File, bytes: u64) -> Result<()> {
         let mut index = self.index.lock();
         let Some(node) = index.retained_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
-        let (tenant, more) = (node.tenant, Usage { bytes: bytes.saturating_sub(node.blocks * 512), keys: 0 });
+        let tenant = node.tenant;
+        let more = Usage { bytes: bytes.saturating_sub(node.blocks * 512), keys: 0 };
         let Err(e) = self.room_to_retain(&mut index, tenant, more) else { return Ok(()) };
         drop(index);
         log::info!("a value grew in place and is no longer retained: {e}");

@@ -201,7 +201,8 @@ impl Lifetimes {
                 self.read_deadline(entry.node);
             }
         }
-        let (index, now) = (self.index.lock(), Timespec::now());
+        let index = self.index.lock();
+        let now = Timespec::now();
         for entry in entries {
             entry.expired = index.has_expired(entry.node, now);
         }

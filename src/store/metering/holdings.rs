@@ -152,7 +152,8 @@ impl Holdings {
                     && within_quota.map(Holding::open_bytes).fold(0, u64::saturating_add) > self.quota_bytes
             }
             Shortage::Reserves => self.space.is_some_and(|space| {
-                let (floor, of_others) = (free_floor(&space), self.reserve_bytes - own.reserve_bytes);
+                let floor = free_floor(&space);
+                let of_others = self.reserve_bytes - own.reserve_bytes;
                 // Files being written can be discarded when a reserve grows. Deleted files cannot, so they must leave
                 // room for all unused reserves.
                 let own_unused = own.reserve_bytes.saturating_sub(own.stored_bytes);
@@ -172,7 +173,8 @@ impl SpaceMeter {
     /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
     pub(in crate::store) fn holdings(&self, written: &BytesByTenant, space: Option<FsSpace>) -> Holdings {
         self.records.release_closed_loans();
-        let (index, quota_bytes) = (self.index.lock(), self.quotas.quota_bytes());
+        let index = self.index.lock();
+        let quota_bytes = self.quotas.quota_bytes();
         let unlinked = &index.open_bytes.unlinked;
         let holding = |number: &u32| {
             let tenant = index.tenants.get(*number as usize).filter(|tenant| tenant.live);
@@ -185,7 +187,8 @@ impl SpaceMeter {
             };
             (*number, holding)
         };
-        let (stored, live) = (index.charged().bytes, index.tenants.iter().filter(|tenant| tenant.live));
+        let stored = index.charged().bytes;
+        let live = index.tenants.iter().filter(|tenant| tenant.live);
         let spared = space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.held_bytes);
         Holdings {
             tenants: written.keys().chain(unlinked.keys()).map(holding).collect(),

@@ -135,7 +135,8 @@ impl SpaceMeter {
             return Ok(Comparison::Agrees);
         }
         let Some(attr) = attr else { return Ok(Comparison::Missing) };
-        let (counted_bytes, was_waiting) = (index.counted_bytes(id), index.recounts.contains(id));
+        let counted_bytes = index.counted_bytes(id);
+        let was_waiting = index.recounts.contains(id);
         index.set_record_blocks(id, attr.blocks)?;
         let disk_bytes = index.counted_bytes(id);
         if !is_allocated_ahead(attr.blocks, attr.size_bytes) {

@@ -106,7 +106,8 @@ impl SpaceMeter {
             ..self.growth_to(attr.allocated_bytes(), most_in_place.unwrap_or(largest_bytes))
         };
         let bytes = attr.allocated_bytes().saturating_sub(edited.map_or(0, counted));
-        let (size_bytes, has_key) = (attr.size_bytes, most_in_place.is_some());
+        let size_bytes = attr.size_bytes;
+        let has_key = most_in_place.is_some();
         Some(WriteSample { bytes, size_bytes, growth, has_key, file, state, node })
     }
 

@@ -135,8 +135,8 @@ mod tests {
     fn a_file_is_judged_by_its_size_at_each_moment() {
         let fitting = Growth { bytes: 2 * MIB, most_bytes: 2 * MIB, ..Growth::default() };
         let large = Growth { bytes: 3 * MIB, ..fitting };
-        let (idle, [store, tenant, drive]) =
-            (Holdings::default(), [Cause::StoreQuota, Cause::TenantQuota, Cause::NoDrive]);
+        let idle = Holdings::default();
+        let [store, tenant, drive] = [Cause::StoreQuota, Cause::TenantQuota, Cause::NoDrive];
         let moments =
             [Moment::Write, Moment::Allocation(&idle), Moment::Sample(DiskRisk::default()), Moment::Close];
         let pin = Refuse(Cause::PinLimit);
@@ -161,10 +161,8 @@ mod tests {
 
     #[test]
     fn a_full_disk_costs_only_what_may_have_missed_a_write() {
-        let (full, short) = (
-            DiskRisk { is_full: true, ..DiskRisk::default() },
-            DiskRisk { was_short: true, ..DiskRisk::default() },
-        );
+        let full = DiskRisk { is_full: true, ..DiskRisk::default() };
+        let short = DiskRisk { was_short: true, ..DiskRisk::default() };
         let lost = Discard(Cause::FullDisk);
         for (is_edited, disk, expected) in [
             (false, full, lost),

@@ -108,7 +108,8 @@ impl Attached {
         let mut tree =
             Tree::open_to_serve(&settings.dir, &settings.fsdir, TenantMap::new(rules)?).map_err(cannot)?;
         tree.use_spare(&root.spare);
-        let (path, store) = (tree.path(), &root.path);
+        let path = tree.path();
+        let store = &root.path;
         let nested = if path.starts_with(store) {
             Some("it is inside the store")
         } else if store.starts_with(path) {

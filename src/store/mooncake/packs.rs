@@ -113,7 +113,8 @@ impl Packs {
                 None => {}
             }
         }
-        let (mut packs, mut rejected) = (Vec::new(), Vec::new());
+        let mut packs = Vec::new();
+        let mut rejected = Vec::new();
         for (pack, has) in parts {
             match has {
                 // The allocator's pool cannot be attached: single values cannot be deleted from it.
@@ -221,7 +222,8 @@ impl Packs {
 
     /// Returns the pack and position of a storage key's current value.
     pub(super) fn find(&self, storage_key: &[u8]) -> Option<(Pack, Place)> {
-        let (known, digest) = (self.known.get()?, xxh3_128(storage_key));
+        let known = self.known.get()?;
+        let digest = xxh3_128(storage_key);
         let at = known.binary_search_by(|value| digest.cmp(&value.digest)).ok()?;
         let IndexedValue { pack, place, .. } = known[at];
         Some((pack, place))

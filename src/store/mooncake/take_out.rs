@@ -117,7 +117,8 @@ impl Packs {
 
     /// Replaces a bucket's index with a new index that lists only the values in `kept`.
     fn replace_index(&self, pack: Pack, old: &Attr, kept: &[Packed]) -> Result<()> {
-        let (name, new) = (pack.name(Part::Index), pack.name(Part::Index) + UNFINISHED);
+        let name = pack.name(Part::Index);
+        let new = pack.name(Part::Index) + UNFINISHED;
         step!("bucket.index");
         let mut written = self.dir.create_file(&new, old.mode)?;
         let owner = os::stat_unsettled(&written)?;
@@ -155,7 +156,8 @@ impl Packs {
         unfreed: &mut Vec<Packed>,
     ) -> Result<()> {
         let Some(file) = self.dir.open_file(pack.name(Part::Values), true)? else { return Ok(()) };
-        let (mut open, mut closed) = (Vec::new(), BTreeMap::new());
+        let mut open = Vec::new();
+        let mut closed = BTreeMap::new();
         for value in unfreed.iter() {
             if lock(&file, value.place.value)? {
                 closed.insert(value.place.key_at, value);

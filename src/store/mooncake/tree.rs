@@ -67,7 +67,8 @@ impl Tree {
         if find_fsdir(&tree.path, fsdir)?.is_some() || tree.path.ends_with(fsdir) {
             return Ok(tree);
         }
-        let (above, name) = (tree.fsdir.attr()?, fsdir.as_os_str().as_bytes());
+        let above = tree.fsdir.attr()?;
+        let name = fsdir.as_os_str().as_bytes();
         let made = tree.fsdir.ensure_dir(name, above.mode & 0o777)?;
         os::chown(&made, Some(above.uid), Some(above.gid))?;
         tree.fsdir.sync()?;
@@ -84,7 +85,9 @@ impl Tree {
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot find the legacy directory {}", dir.display()), e))?;
         let open = |at: &Path, way| Ok::<_, Error>(Packs::new(Dir::open_unmarked(at)?, way, in_place));
-        let (found, packs, above) = (find_fsdir(&path, fsdir)?, open(&path, "")?, Dir::open_unmarked(&path)?);
+        let found = find_fsdir(&path, fsdir)?;
+        let packs = open(&path, "")?;
+        let above = Dir::open_unmarked(&path)?;
         let lock = |packs: &Packs| packs.lock_out_mooncake().map_err(|e| e.context(path.display()));
         let Some((opened, at)) = found else {
             let mooncake_lock = lock(&packs)?;
@@ -359,7 +362,8 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     let Some(inside) = fsdir.to_str().filter(|name| !name.is_empty() && !fsdir.is_absolute()) else {
         return Ok(None);
     };
-    let (above, shown) = (Dir::open_unmarked(path)?, path.join(fsdir));
+    let above = Dir::open_unmarked(path)?;
+    let shown = path.join(fsdir);
     let sentence = || format!("cannot use {} (give it alone, by its own path)", shown.display());
     Ok(match above.read_dir(inside).map_err(|e| e.context(sentence()))? {
         Some(found) => Some((found, shown)),
@@ -509,7 +513,8 @@ impl TreeWalk<'_> {
                 Ok(owner) => owner,
                 Err(why) => return reject(at, Why::Unowned(why)),
             };
-            let (layout, attr) = (Layout::Packed(pack, place), attr_of(attr, place));
+            let layout = Layout::Packed(pack, place);
+            let attr = attr_of(attr, place);
             let found = LegacyFile { layout, storage_key, tenant, key, value: place.value, attr };
             match self.shadowed_by(&found)? {
                 None => (self.visit)(TreeEntry::Record(found)),

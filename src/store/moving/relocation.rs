@@ -44,7 +44,9 @@ impl RecordMover {
     /// Moves up to `most` records in the current step (move) of a directory rename, and returns how many. If one
     /// record fails, the others are still moved and the first error is returned.
     fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) -> Result<usize> {
-        let (mut behind, mut failed, mut count) = (None, None, 0);
+        let mut behind = None;
+        let mut failed = None;
+        let mut count = 0;
         while count < most && (count == 0 || !turn.is_over()) {
             let Some((digest, key, kind)) = tenant_epoch.relocation.next(behind) else { break };
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
@@ -154,7 +156,8 @@ impl RecordMover {
                 continue;
             };
             let (rename, _) = DirectoryRename::decode_with_epoch(&bytes)?;
-            let (moves, mut plan) = (rename.moves()?, Plan::new(rename.clone())?);
+            let moves = rename.moves()?;
+            let mut plan = Plan::new(rename.clone())?;
             let Some((current, later)) = moves.split_first() else { continue };
             let mut tops = vec![rename.to];
             tops.extend((rename.target != Target::Replaced).then_some(rename.from));

@@ -219,7 +219,8 @@ impl StagedState {
             return;
         }
         let run = {
-            let (state, file) = (Arc::clone(self), Arc::clone(file));
+            let state = Arc::clone(self);
+            let file = Arc::clone(file);
             move || {
                 stall!("staged.empty");
                 if !may_truncate() {
@@ -285,10 +286,12 @@ mod tests {
     /// Races a publication against the write watch truncating the value, which must be published whole or not
     /// at all.
     fn publication_beside_the_watch(claim: fn(&Arc<StagedState>) -> Option<Claim>) {
-        let (state, file) = (Arc::new(StagedState::default()), Arc::new(tempfile::tempfile().unwrap()));
+        let state = Arc::new(StagedState::default());
+        let file = Arc::new(tempfile::tempfile().unwrap());
         os::truncate(&*file, 5).unwrap();
         let watch = shuttle::thread::spawn({
-            let (state, file) = (Arc::clone(&state), Arc::clone(&file));
+            let state = Arc::clone(&state);
+            let file = Arc::clone(&file);
             move || state.empty(&file, true, || true)
         });
         let published = claim(&state).map(|claim| {

@@ -132,8 +132,9 @@ impl Writes {
         file: &Arc<File>,
         state: &Arc<StagedState>,
     ) {
-        let (tenant_epoch, file, state) =
-            (Arc::clone(tenant_epoch), Arc::downgrade(file), Arc::downgrade(state));
+        let tenant_epoch = Arc::clone(tenant_epoch);
+        let file = Arc::downgrade(file);
+        let state = Arc::downgrade(state);
         self.written.lock().staged.insert(name.to_owned(), Staging { tenant_epoch, node, file, state });
     }
 
@@ -269,7 +270,8 @@ impl Writes {
     pub(in crate::store) fn all(&self) -> Vec<Write> {
         let written = self.written.lock();
         let staged = written.staged.values().filter_map(|w| {
-            let (file, state) = (w.file.upgrade()?, w.state.upgrade()?);
+            let file = w.file.upgrade()?;
+            let state = w.state.upgrade()?;
             Some(Write { file, state, node: w.node, staged_by: Some(w.tenant_epoch.number) })
         });
         let edited = written.edited.iter().map(|(id, e)| Write {
@@ -323,7 +325,9 @@ impl Writes {
     /// Runs the write watch's loop: calls `sample` whenever one is due, until it returns false or
     /// [`Writes::stop`] is called.
     pub(in crate::store) fn watch(&self, mut sample: impl FnMut() -> bool) {
-        let (mut idle_samples, mut sampling, mut took) = (0, false, Duration::ZERO);
+        let mut idle_samples = 0;
+        let mut sampling = false;
+        let mut took = Duration::ZERO;
         loop {
             let asked = !sampling && self.are_active();
             let writing = !self.written.lock().is_empty();
@@ -360,7 +364,8 @@ mod tests {
     const KEY: NodeId = NodeId(7);
 
     fn with_editors(editors: u32) -> Writes {
-        let (writes, file) = (Writes::new(), Arc::new(tempfile::tempfile().unwrap()));
+        let writes = Writes::new();
+        let file = Arc::new(tempfile::tempfile().unwrap());
         (0..editors).for_each(|_| writes.add_editor(KEY, &file));
         writes
     }
@@ -380,7 +385,8 @@ mod tests {
 
     #[test]
     fn growth_rests_once_it_has_stopped_for_a_while() {
-        let (writes, begin) = (with_editors(1), Instant::now());
+        let writes = with_editors(1);
+        let begin = Instant::now();
         let samples = [(4096, 0), (8192, 2), (8192, 3), (8192, 4), (12288, 6)];
         let rested = samples.map(|(bytes, halves)| {
             writes.has_stopped_growing(KEY, bytes, begin + limits::EDIT_RESTS * halves / 2)

@@ -162,7 +162,8 @@ impl Quotas {
         // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
         // and so causes no needless evictions.
         let index = self.index.lock();
-        let (bytes, keys) = (Limit::DiskBytes.stored(&index), Limit::Inodes.stored(&index));
+        let bytes = Limit::DiskBytes.stored(&index);
+        let keys = Limit::Inodes.stored(&index);
         drop(index);
         let space = self.disk.space_with_margin(margin)?;
         let kept_free = free_floor(&space).saturating_add(self.disk.min_free_deficit(&space));

@@ -134,8 +134,8 @@ impl Quotas {
 
     /// The quota is never less than the reserves, which were accepted under a larger one.
     fn apply(&self, sizes: &Sizes) {
-        let (wanted, reserved) =
-            (sizes.quota.bytes_of(sizes.disk_bytes), self.index.lock().reserves_but(None));
+        let wanted = sizes.quota.bytes_of(sizes.disk_bytes);
+        let reserved = self.index.lock().reserves_but(None);
         let quota = wanted.max(reserved);
         self.disk.set_min_free_bytes(sizes.min_free.bytes_of(sizes.disk_bytes));
         if self.quota.swap(quota, Ordering::Relaxed) == quota {
@@ -157,7 +157,8 @@ impl Quotas {
     /// Sets how many bytes of the backing filesystem the store leaves free for other programs.
     #[cfg(all(test, feature = "failpoints"))]
     pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
-        let (size, min_free) = (self.quota_setting().0, DiskAmount::Bytes(bytes));
+        let size = self.quota_setting().0;
+        let min_free = DiskAmount::Bytes(bytes);
         self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free, min_free_inodes_percent: 0 })
     }
 }

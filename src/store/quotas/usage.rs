@@ -22,7 +22,8 @@ impl Quotas {
     /// Returns whether keys would have to be evicted, for the store's quota or `--max-keys`, before another `bytes` can
     /// be published.
     pub(crate) fn must_evict_for(&self, bytes: u64) -> bool {
-        let (index, adds) = (self.index.lock(), Usage { bytes, keys: 1 });
+        let index = self.index.lock();
+        let adds = Usage { bytes, keys: 1 };
         [Limit::Quota, Limit::MaxKeys]
             .into_iter()
             .any(|limit| limit.used(&index).saturating_add(limit.of(adds)) > self.level(&index, limit).size)
@@ -38,8 +39,9 @@ impl Quotas {
         self.sample_disk(0)?;
         let index = self.index.lock();
         for level in self.levels(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
-            let (more, used, high) =
-                (level.limit.of(more), level.limit.used(&index), self.high_watermark(&index, level));
+            let more = level.limit.of(more);
+            let used = level.limit.used(&index);
+            let high = self.high_watermark(&index, level);
             if used.saturating_add(more) <= high {
                 continue;
             }
@@ -53,8 +55,8 @@ impl Quotas {
                 }
                 _ => (Kind::NoSpace, "the quota".to_owned()),
             };
-            let (unit, percent) =
-                (if level.limit.counts_keys() { "keys" } else { "bytes" }, self.settings.quota.high_percent);
+            let unit = if level.limit.counts_keys() { "keys" } else { "bytes" };
+            let percent = self.settings.quota.high_percent;
             let why = format!(
                 "{more} {unit} more do not fit: {used} {unit} are used, and eviction begins at {high}, {percent} % of {of}"
             );

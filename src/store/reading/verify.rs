@@ -61,7 +61,8 @@ impl ValueReader {
             }
             let edits = self.writes.edits_of(id);
             let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
-            let (tenant_epoch, place) = (Arc::clone(&lock.tenant_epoch), lock.place.clone());
+            let tenant_epoch = Arc::clone(&lock.tenant_epoch);
+            let place = lock.place.clone();
             let RecordLookup::Record(file, _, record) =
                 self.records.open_record(&tenant_epoch, &place, false)?
             else {

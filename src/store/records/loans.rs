@@ -61,7 +61,8 @@ impl Records {
     fn probe(&self, most: usize, of_removals: bool) -> bool {
         for _ in 0..most {
             let mut index = self.index.lock();
-            let (may_be_in_trash, loans) = (of_removals && index.has_undeleted(), &mut index.loans);
+            let may_be_in_trash = of_removals && index.has_undeleted();
+            let loans = &mut index.loans;
             let Some(loan) = (if of_removals { &mut loans.removed } else { &mut loans.deleted }).pop() else {
                 return false;
             };

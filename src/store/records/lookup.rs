@@ -152,7 +152,8 @@ impl Records {
     pub(in crate::store) fn forget_linked(&self, id: NodeId) {
         let mut index = self.index.lock();
         let Ok(node) = index.linked(id) else { return };
-        let (parent, name) = (index.id_of(node.parent), node.name.clone());
+        let parent = index.id_of(node.parent);
+        let name = node.name.clone();
         _ = index.unlink(id, os::Timespec::now());
         drop(index);
         self.events.gone(parent, &name, id);

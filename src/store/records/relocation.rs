@@ -17,7 +17,8 @@ impl Records {
     pub(in crate::store) fn relocate(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let route = tenant_epoch.relocation.route(place.digest, &place.key, place.kind);
         let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
-        let (old, new) = (place.resolved(tenant_epoch, now, kind), place.resolved(tenant_epoch, next, kind));
+        let old = place.resolved(tenant_epoch, now, kind);
+        let new = place.resolved(tenant_epoch, next, kind);
         step!("rename.follow");
         if !matches!(self.open_record_at(tenant_epoch, &old, false)?, RecordLookup::Record(..)) {
             // No valid record is at the old path, so there is nothing to move. If an invalid file is there, the next

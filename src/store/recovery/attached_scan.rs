@@ -116,14 +116,16 @@ impl Recovery {
         }
         for duplicate in found.duplicates {
             let tenant_epoch = self.records.tenant_epoch(&duplicate.tenant)?;
-            let (bytes, mut index) = (duplicate.attr.blocks * 512, self.index.lock());
+            let bytes = duplicate.attr.blocks * 512;
+            let mut index = self.index.lock();
             if tenant_epoch.fence.closed_towards().is_some() {
                 index.count_hidden(tenant_epoch.number, Usage { bytes, keys: 0 });
             } else {
                 index.add_shadow(tenant_epoch.number, duplicate.key, bytes);
             }
         }
-        let (inside, outside) = (self.disk.data().attr()?.dev, attached.tree.fsdir().attr()?.dev);
+        let inside = self.disk.data().attr()?.dev;
+        let outside = attached.tree.fsdir().attr()?.dev;
         self.index.lock().attached.elsewhere = inside != outside;
         Ok(())
     }
@@ -166,7 +168,8 @@ impl Recovery {
     pub(in crate::store) fn attached_status(&self) -> Option<AttachedStatus> {
         let attached = self.records.attached()?;
         let index = self.index.lock();
-        let (served, shadows) = (index.attached.served, index.attached.shadows());
+        let served = index.attached.served;
+        let shadows = index.attached.shadows();
         Some(AttachedStatus {
             path: attached.tree.path().display().to_string(),
             records: served.keys,

@@ -194,7 +194,8 @@ fn link_parents(index: &mut Index, batch: &mut Batch, step: &LongStep) -> Result
 /// Links the values of the sorted `batches` in eviction order, next victim first. Values that the saved eviction order
 /// lists come first, followed by the rest in order of ctime.
 fn link_values(index: &mut Index, mut batches: Vec<Batch>) -> Result<()> {
-    let (step, mut count) = (LongStep::begin(Phase::Indexing), 0_usize);
+    let step = LongStep::begin(Phase::Indexing);
+    let mut count = 0_usize;
     let released_at_once = (batches.iter().map(Batch::len).sum::<usize>() / RELEASES).max(REPORTED_AT_ONCE);
     let head_of = |batch: &Batch, number: usize| Some(Reverse((batch.values.last()?.warmth, number)));
     let mut heads: BinaryHeap<_> =

@@ -430,7 +430,8 @@ impl Check<'_> {
         ledger: Option<&LedgerState>,
     ) -> Result<()> {
         let top = tenants.open_dir(tenant.as_str())?;
-        let (mut epochs, mut others) = (Vec::new(), Vec::new());
+        let mut epochs = Vec::new();
+        let mut others = Vec::new();
         for entry in top.entries()? {
             match layout::parse_epoch(&entry.name) {
                 Some(epoch) if entry.kind == EntryType::Dir => epochs.push(epoch),
@@ -581,7 +582,8 @@ impl EpochCheck<'_> {
     /// Reports a bad record, and quarantines it if repairs are enabled.
     fn report_bad_record(&self, what: FsckIssue, shard: &Dir, digest: Digest, key: Option<Key>, why: &str) {
         self.check.repair_and_report(self.finding(what, digest, key, why), || {
-            let (name, called) = (digest.to_string(), format!("{}.{digest}", self.tenant));
+            let name = digest.to_string();
+            let called = format!("{}.{digest}", self.tenant);
             self.check.set_aside(shard, name.as_bytes(), &called)
         });
     }

@@ -26,7 +26,8 @@ fn encode(stop: u128, entries: &[RetainedEntry]) -> Vec<u8> {
 /// Returns `None` if the file is damaged, or of another stop.
 fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
     let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| **sum == xxh3_64(body).to_le_bytes())?;
-    let (mut rest, mut entries) = (body.strip_prefix(MAGIC)?.strip_prefix(&stop.to_le_bytes())?, Vec::new());
+    let mut rest = body.strip_prefix(MAGIC)?.strip_prefix(&stop.to_le_bytes())?;
+    let mut entries = Vec::new();
     while !rest.is_empty() {
         entries.push((u32::from_le_bytes(cut(&mut rest)?), u32::from_le_bytes(cut(&mut rest)?)));
     }
@@ -52,8 +53,8 @@ mod tests {
 
     #[test]
     fn the_first_version_is_read_and_any_damage_is_noticed() {
-        let (bytes, entries) =
-            (include_bytes!("../../../mount-tests/fixtures/retentions-1"), [(2, 1 << 31), (0, 9)]);
+        let bytes = include_bytes!("../../../mount-tests/fixtures/retentions-1");
+        let entries = [(2, 1 << 31), (0, 9)];
         assert_eq!((&*encode(7, &entries), decode(bytes, 7)), (&bytes[..], Some(entries.to_vec())));
         assert_eq!(decode(bytes, 8), None);
         for at in 0..bytes.len() {

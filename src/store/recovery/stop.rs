@@ -170,13 +170,15 @@ impl Recovery {
         with_order: bool,
         hands_over: bool,
     ) -> Result<()> {
-        let (head, data) = (self.head(stop), self.records.handle_of(self.disk.data()).to_bytes());
+        let head = self.head(stop);
+        let data = self.records.handle_of(self.disk.data()).to_bytes();
         let mut index = self.index.lock();
         let plan = self.plan(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
         // A torn checkpoint fails its checksum, and after a hand-over the next daemon deletes this one within seconds.
         let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
-        let (step, mut sum) = (LongStep::begin(Phase::SavingCheckpoint), Sum::default());
+        let step = LongStep::begin(Phase::SavingCheckpoint);
+        let mut sum = Sum::default();
         let mut write = |bytes: &[u8]| file.write(sum.of(bytes));
         write(&encode_head(&head, &data, &plan.parts, plan.directories.len() as u64 + plan.keys))?;
         for slots in plan.directories.chunks(ENCODED_AT_ONCE) {
@@ -187,14 +189,17 @@ impl Recovery {
             write(&bytes)?;
         }
         let Index { nodes, order: keys, retentions, .. } = &mut *index;
-        let (mut walk, mut has_ended, mut count) = (OrderWalk::default(), false, 0);
+        let mut walk = OrderWalk::default();
+        let mut has_ended = false;
+        let mut count = 0;
         let next_keys = || {
             let mut slots = Vec::new();
             let had_ended = has_ended;
             has_ended = had_ended || keys.walk(&mut walk, ENCODED_AT_ONCE, &mut slots);
             Ok((!had_ended).then_some(slots))
         };
-        let (nodes, threads) = (&*nodes, pipeline::threads_for(plan.keys));
+        let nodes = &*nodes;
+        let threads = pipeline::threads_for(plan.keys);
         let encode = |slots: Vec<_>| plan.encode(nodes, retentions, &slots, with_order);
         let mut retained = Vec::new();
         pipeline::run(threads, next_keys, encode, |encoded| {
@@ -261,7 +266,9 @@ impl Recovery {
 impl Plan {
     fn add_tenant(&mut self, index: &Index, entry: &TenantEntry) -> Result<()> {
         let TenantEntry { home, usage, hidden, .. } = entry;
-        let (tenant, epoch, has_hidden) = (home.tenant.clone(), home.epoch, *hidden != Usage::default());
+        let tenant = home.tenant.clone();
+        let epoch = home.epoch;
+        let has_hidden = *hidden != Usage::default();
         if entry.is_hidden() || has_hidden && index.is_empty(home.number) {
             let Usage { keys, bytes } = *usage;
             self.parts.push(TenantPart { tenant, epoch, shards: BEING_REMOVED, keys, bytes });
@@ -272,7 +279,8 @@ impl Plan {
         }
         // The number of shards shows the next start if the epoch directory was emptied or swapped.
         let shards = home.dir.entries()?.len() as u32;
-        let (keys, bytes) = (usage.keys - hidden.keys, usage.bytes - hidden.bytes);
+        let keys = usage.keys - hidden.keys;
+        let bytes = usage.bytes - hidden.bytes;
         self.tenants[home.number as usize] = Some(tenant.clone());
         self.parts.push(TenantPart { tenant, epoch, shards, keys, bytes });
         self.keys += keys;
@@ -282,7 +290,8 @@ impl Plan {
 
     /// Numbers a directory, after those of its ancestors that have no number yet.
     fn add_directory(&mut self, index: &Index, slot: Slot) -> Result<()> {
-        let (first, mut at) = (self.directories.len(), slot);
+        let first = self.directories.len();
+        let mut at = slot;
         while !self.numbers.contains_key(&at) {
             if at == ROOT.slot() {
                 return Err(no_checkpoint("a directory is in no tenant"));
@@ -311,7 +320,8 @@ impl Plan {
         slots: &[(Slot, Heat)],
         with_order: bool,
     ) -> Result<Encoded> {
-        let (mut encoded, mut key) = (Encoded::default(), Vec::new());
+        let mut encoded = Encoded::default();
+        let mut key = Vec::new();
         for slots in slots.chunks(FETCHED_AT_ONCE) {
             nodes.fetch(slots.iter().map(|(slot, _)| *slot));
             for &(slot, heat) in slots {
@@ -320,8 +330,8 @@ impl Plan {
                 let node = node.ok_or_else(disorder)?;
                 let Some(tenant) = self.tenant_of(node) else { continue };
                 let mut handle = [0; _];
-                let (entry, handle) =
-                    (entry_of(node, self.number_of(node.parent)?), node.handle.encode(&mut handle));
+                let entry = entry_of(node, self.number_of(node.parent)?);
+                let handle = node.handle.encode(&mut handle);
                 let until = entry.pinned.then(|| retentions.of(slot)).flatten();
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));
                 let pinned = entry.pinned && until.is_none();
@@ -356,6 +366,9 @@ fn entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {
         times: [moment(d.attr.atime), moment(d.attr.mtime), moment(d.attr.ctime)],
     });
     let kind = if directory.is_some() { RecordKind::Directory } else { node.kind };
-    let (name, pinned, blocks, cookie) = (&*node.name, node.pinned, node.blocks, node.cookie);
+    let name = &*node.name;
+    let pinned = node.pinned;
+    let blocks = node.blocks;
+    let cookie = node.cookie;
     CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat: 0, handle: &[], directory }
 }

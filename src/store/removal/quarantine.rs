@@ -28,7 +28,9 @@ struct Quarantined {
 /// in whose directory it was found, and whether it is a stranger.
 fn parse_quarantined_name(name: &[u8]) -> Option<(Tenant, bool)> {
     let mut parts = name.rsplitn(3, |b| *b == b'.');
-    let (_serial, digest, tenant) = (parts.next()?, parts.next()?, parts.next()?);
+    let _serial = parts.next()?;
+    let digest = parts.next()?;
+    let tenant = parts.next()?;
     let is_stranger = digest == b"stranger";
     let tenant = Tenant::new(tenant).ok().filter(|_| is_stranger || Digest::parse(digest).is_some())?;
     Some((tenant, is_stranger))

@@ -112,7 +112,8 @@ impl Events {
             return None;
         }
         let tenant = index.tenant_of(node).ok()?;
-        let (mut at, mut directories) = (node, Vec::new());
+        let mut at = node;
+        let mut directories = Vec::new();
         while at != tenant.node {
             let parent = index.parent_of(index.get(at).ok()?);
             // Keys without a path are listed in `by-key`, under the permissions of the tenant's directory.
@@ -120,7 +121,8 @@ impl Events {
             let dir = &index.dir(at).ok()?.attr;
             directories.push((at, Attr { mode: dir.mode, uid: dir.uid, gid: dir.gid, ..Attr::default() }));
         }
-        let (tenant, key) = (tenant.home.tenant.clone(), index.key_of(node.slot()).ok()?);
+        let tenant = tenant.home.tenant.clone();
+        let key = index.key_of(node.slot()).ok()?;
         Some(FeedEvent::Evicted(Eviction { node, tenant, key, reason, directories }))
     }
 

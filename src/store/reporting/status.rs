@@ -255,7 +255,8 @@ impl Reporter {
     /// mount is a view, and the whole store otherwise.
     pub(crate) fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
-        let (index, store_quota) = (self.index.lock(), self.quotas.quota_bytes());
+        let index = self.index.lock();
+        let store_quota = self.quotas.quota_bytes();
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
         let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);

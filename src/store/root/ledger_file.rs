@@ -38,7 +38,8 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
             root.sync()?;
         }
     }
-    let (beside, shown) = (Dir::open_root(path)?, path.join(layout::LEDGER));
+    let beside = Dir::open_root(path)?;
+    let shown = path.join(layout::LEDGER);
     let opened = Database::open_after_look(&path.join(layout::LEDGER), storage_id, move || {
         let gone = || Error::new(Kind::Corrupt, format!("{} is gone", shown.display()));
         beside.open_file(layout::LEDGER, true)?.ok_or_else(gone)

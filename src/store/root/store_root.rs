@@ -113,7 +113,8 @@ impl StoreRoot {
         let ledger = open_ledger(&dir, &path, superblock.storage_id)?;
         let storage = Arc::new(StorageFile::open(Arc::clone(&ledger))?);
         let superblock_sum = xxh3_64(text.as_bytes());
-        let (shards, notes_syncs) = (superblock.shards(), superblock.notes_syncs());
+        let shards = superblock.shards();
+        let notes_syncs = superblock.notes_syncs();
         Ok(StoreRoot { dir, path, storage, ledger, shards, notes_syncs, spare, superblock_sum, _lock: lock })
     }
 
@@ -454,7 +455,8 @@ fn is_our_lock(root: &Dir) -> Result<bool> {
 
 /// Builds the error for a directory that has no format file.
 fn without_superblock(path: &Path) -> Error {
-    let (path, name) = (path.display(), layout::SUPERBLOCK);
+    let path = path.display();
+    let name = layout::SUPERBLOCK;
     Error::new(
         Kind::Corrupt,
         format!(

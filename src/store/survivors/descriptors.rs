@@ -57,7 +57,8 @@ impl Label {
     pub(in crate::store) fn of(file: &File) -> Option<Label> {
         let bytes = os::xattr_get(file, READABLE_XATTR, 64).unwrap_or(Some(Vec::new()))?;
         let mut numbers = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
-        let (tenant, holder) = (numbers.next(), numbers.next().zip(numbers.next()));
+        let tenant = numbers.next();
+        let holder = numbers.next().zip(numbers.next());
         Some(Label { tenant, holder: holder.map(|(connection, inode)| Holder { connection, inode }) })
     }
 

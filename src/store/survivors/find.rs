@@ -60,8 +60,8 @@ impl Survivors {
             .map_or(usize::MAX, |limit| limit as usize / 2);
         for (handle, name) in list.lent {
             let home = Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
-            let (handle, tenant) =
-                (FileHandle::from_bytes(&handle), home.map_or(u32::MAX, |home| home.number));
+            let handle = FileHandle::from_bytes(&handle);
+            let tenant = home.map_or(u32::MAX, |home| home.number);
             found.lent.push(Loan { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;

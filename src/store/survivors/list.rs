@@ -177,7 +177,8 @@ impl Survivors {
         open: impl Iterator<Item = &'a Open>,
         stop: Option<u128>,
     ) -> (OpenList, HashSet<NodeId>) {
-        let (mut files, mut listed) = (BTreeMap::<_, Holders>::new(), HashSet::new());
+        let mut files = BTreeMap::<_, Holders>::new();
+        let mut listed = HashSet::new();
         for Open { id, file, holders } in open {
             // An attached file may be on another filesystem, where a handle means something else.
             let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.device);

@@ -157,7 +157,8 @@ fn check_reserves(
     quota_bytes: u64,
 ) -> Result<()> {
     for change in changes {
-        let (old, new) = (change.old().limits, change.wanted().limits);
+        let old = change.old().limits;
+        let new = change.wanted().limits;
         let sum = reserved.saturating_sub(old.guaranteed_bytes()).saturating_add(new.guaranteed_bytes());
         match change.reserves_more().then(|| fits_reserves(quota_bytes, sum)) {
             Some(Err(e)) if change.stored.is_none() => {
@@ -181,7 +182,8 @@ impl Tenants {
     /// Whether applying the file would change any tenant.
     pub(crate) fn differs_from(&self, file: &TenantsFile) -> Result<bool> {
         let would_change = |change: &Change<'_>| {
-            let (old, wanted) = (change.old(), change.wanted());
+            let old = change.old();
+            let wanted = change.wanted();
             change.stored != Some(TenantSettings { limits: old.limits, ..wanted })
                 || wanted.limits != old.limits
                     && self.check_tenant_limits(change.tenant(), wanted.limits).is_ok()
@@ -310,7 +312,8 @@ impl Tenants {
     }
 
     fn set_up_directory(&self, change: &mut Change<'_>, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
-        let (tenant, wanted) = (&change.declared.tenant, change.wanted());
+        let tenant = &change.declared.tenant;
+        let wanted = change.wanted();
         if change.stored.is_none() {
             match self.make_tenant(tenant.as_str().as_bytes(), wanted.mode, wanted.uid, wanted.gid) {
                 // A client has created the tenant meanwhile, so a failure must not remove it.
@@ -329,9 +332,12 @@ impl Tenants {
         new: TenantSettings,
         touched: &dyn Fn(&Tenant, bool),
     ) -> Result<()> {
-        let (node, old) = (self.tree.tenant_node(tenant)?, self.tenant_settings(tenant)?);
+        let node = self.tree.tenant_node(tenant)?;
+        let old = self.tenant_settings(tenant)?;
         if (new.uid, new.gid, new.mode) != (old.uid, old.gid, old.mode) {
-            let (uid, gid, mode) = (Some(new.uid), Some(new.gid), Some(new.mode));
+            let uid = Some(new.uid);
+            let gid = Some(new.gid);
+            let mode = Some(new.mode);
             let set = self
                 .attributes
                 .set_attr(node, &SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep });
@@ -346,7 +352,8 @@ impl Tenants {
 
     /// Sets a tenant's declared limits, unless they are a misfit.
     fn set_declared_limits(&self, change: &Change<'_>) -> Result<()> {
-        let (tenant, wanted) = (change.tenant(), change.wanted().limits);
+        let tenant = change.tenant();
+        let wanted = change.wanted().limits;
         if change.stored.is_none() {
             return self.set_first_limits(tenant, wanted);
         }
@@ -355,7 +362,8 @@ impl Tenants {
             Err(e) if e.kind() == Kind::Invalid => Ok(()),
             set => set.inspect(|()| {
                 if let Some(quota) = wanted.quota_bytes.filter(|quota| *quota < used_bytes) {
-                    let (used, quota) = (format_size(used_bytes), format_size(quota));
+                    let used = format_size(used_bytes);
+                    let quota = format_size(quota);
                     log::warn!("tenant {tenant} uses {used}, and is evicted down to its quota of {quota}");
                 }
             }),

@@ -118,8 +118,8 @@ impl Tenants {
 
     /// The epoch of the latest removal of a tenant that is applied or pending, and whether one is pending.
     fn known_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
-        let (applied, pending) =
-            (self.root.storage.applied().epoch_of(tenant), self.removing.scopes().epoch_of(tenant));
+        let applied = self.root.storage.applied().epoch_of(tenant);
+        let pending = self.removing.scopes().epoch_of(tenant);
         (pending.unwrap_or(applied).max(applied), pending.is_some())
     }
 

@@ -59,7 +59,8 @@ impl Tenants {
         let number = self.records.tenant_epoch(tenant)?.number;
         let index = self.index.lock();
         let entry = &index.tenants[number as usize];
-        let (old, pinned) = (TenantLimits::of(entry), entry.pinned_bytes);
+        let old = TenantLimits::of(entry);
+        let pinned = entry.pinned_bytes;
         let used = index.promised_under(number, limits.evict);
         let others = index.reserves_but(Some(number));
         drop(index);

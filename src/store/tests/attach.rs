@@ -29,7 +29,8 @@ pub(super) fn status(store: &Arc<Store>) -> AttachedStatus {
 
 /// Regular files below a directory, with their allocated bytes.
 pub(super) fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
-    let (mut dirs, mut found) = (vec![dir.to_owned()], Vec::new());
+    let mut dirs = vec![dir.to_owned()];
+    let mut found = Vec::new();
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).unwrap().map(|e| e.unwrap()) {
             let meta = entry.metadata().unwrap();
@@ -435,7 +436,8 @@ fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
 /// requested.
 #[test]
 fn a_pending_removal_holds_the_directory_that_it_is_about() {
-    let (dir, other) = (written(), written());
+    let dir = written();
+    let other = written();
     let mut bench = Bench::new(attaching(dir.path(), &[]));
     let removal = of_tenant("a", 1);
     bench.drop_store();

@@ -175,7 +175,9 @@ fn crashed_at(rig: &Rig, step: &'static str, run: impl FnOnce(&Store)) -> TempDi
 
 fn crashed_after(rig: &Rig, step: &'static str, times_before: usize, run: impl FnOnce(&Store)) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let (store, legacy, to) = (rig.bench.root(), rig.dir.path().to_owned(), dir.path().to_owned());
+    let store = rig.bench.root();
+    let legacy = rig.dir.path().to_owned();
+    let to = dir.path().to_owned();
     let seen = AtomicUsize::new(0);
     let copy = move || {
         if seen.fetch_add(1, Ordering::SeqCst) != times_before {
@@ -238,7 +240,9 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
     for (step, run) in [("publish.sync", replace), ("migrate.reserve", migrate)] {
         let rig = rig(Durability::Fsync);
         let path = Layout::Legacy.path(&StorageKey::new(&b"a\0one"[..]).unwrap()).unwrap();
-        let (store, path, met) = (Arc::clone(&rig.bench), rig.dir.at(&path), Arc::new(AtomicUsize::new(0)));
+        let store = Arc::clone(&rig.bench);
+        let path = rig.dir.at(&path);
+        let met = Arc::new(AtomicUsize::new(0));
         let evict = {
             let met = Arc::clone(&met);
             move || {
@@ -326,7 +330,8 @@ fn a_crash_in_a_removal_brings_no_legacy_value_back() {
 fn a_removal_that_cannot_unlink_a_legacy_file_acknowledges_nothing() {
     for step in ["removal.legacy", "retire.unlink", "legacy.open", "legacy.list", "legacy.locate"] {
         let rig = rig(Durability::Rename);
-        let (removal, counted) = (of_tenant("a", 1), super::removal::status_of(&rig.bench, "a"));
+        let removal = of_tenant("a", 1);
+        let counted = super::removal::status_of(&rig.bench, "a");
         fail::cfg(step, "return").unwrap();
         let e = rig.bench.remove(&removal).expect_err(step);
         assert!(e.to_string().contains(step) && e.to_string().contains("file_per_key_dir"), "{step}: {e}");

@@ -159,7 +159,8 @@ fn a_value_that_is_open_is_read_to_its_end() {
             bytes
         }
     };
-    let (one, three) = (open(b"one"), open(b"three"));
+    let one = open(b"one");
+    let three = open(b"three");
     bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
     assert_eq!((one(), get_of(&bench, "a", b"one")), (b"first of a".to_vec(), None));
     let removal = of_tenant("a", 1);
@@ -254,10 +255,13 @@ mod crashes {
 
     /// Simulates a crash: copies the store and the buckets when `run` reaches `step`.
     fn crashed_at(step: &'static str, run: fn(&Arc<Store>)) -> TempDir {
-        let (legacy, dir) = (shared(), tempfile::tempdir().unwrap());
+        let legacy = shared();
+        let dir = tempfile::tempdir().unwrap();
         let bench = Bench::new(attaching(legacy.path(), &[]));
         let _scenario = FailScenario::setup();
-        let (store, from, to) = (bench.root(), legacy.path().to_owned(), dir.path().to_owned());
+        let store = bench.root();
+        let from = legacy.path().to_owned();
+        let to = dir.path().to_owned();
         let copy = move || {
             for (from, name) in [(&store, "store"), (&from, "legacy")] {
                 let to = to.join(name);
@@ -284,7 +288,8 @@ mod crashes {
         let values: Vec<(&[u8], &[u8])> = keys.iter().map(|key| (key.as_bytes(), &[7; 20_000][..])).collect();
         write_bucket(dir.path(), 1, &values);
         let mut bench = Bench::new(attaching(dir.path(), &[]));
-        let (_scenario, indexes) = (FailScenario::setup(), Arc::new(AtomicU32::new(0)));
+        let _scenario = FailScenario::setup();
+        let indexes = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&indexes);
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
@@ -302,7 +307,8 @@ mod crashes {
     fn an_evicted_value_never_comes_back_in_place_of_a_newer_one() {
         let dir = shared();
         let mut bench = Bench::new(attaching(dir.path(), &[]));
-        let (_scenario, tenant_a) = (FailScenario::setup(), bench.tenant_node(&tenant("a")).unwrap());
+        let _scenario = FailScenario::setup();
+        let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
         fail::cfg("bucket.index", "return").unwrap();
         let batch = bench.records().batch_evictions();
         assert!(bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());

@@ -67,7 +67,8 @@ fn longest(letter: u8) -> Vec<u8> {
 }
 
 fn rename(store: &Arc<Store>, from: &[u8], to: &[u8], how: RenameHow) -> Result<()> {
-    let (from, to) = (place(store, from), place(store, to));
+    let from = place(store, from);
+    let to = place(store, to);
     store.rename((from.0, &from.1), (to.0, &to.1), how).map(drop)
 }
 
@@ -161,8 +162,10 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     // Finish directory renames, as the keeper would.
     bench.mover().advance_relocations(usize::MAX, Turn::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
-    let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
-    let (mut wrong, now) = (bench.check(), tree(bench));
+    let used = bench.usage(None).0;
+    let on_disk = disk_bytes(bench.path());
+    let mut wrong = bench.check();
+    let now = tree(bench);
     // A rename by copying leaves both keys if it cannot delete the old one.
     let both = || before.iter().chain(after).map(|(k, v)| (k.clone(), v.clone())).collect::<Tree>();
     if now != *after && (done.is_ok() || now != *before && now != both()) {
@@ -270,7 +273,8 @@ fn an_error_at_any_call_of_a_start_or_a_stop_loses_nothing() {
                 std::fs::remove_file(bench.root().join("checkpoint")).ok();
             }
             bench.drop_store();
-            let (root, settings) = (bench.root(), bench.settings.clone());
+            let root = bench.root();
+            let settings = bench.settings.clone();
             let (opened, calls) = failing(nth, fault, || open_store(&root, &settings));
             let what = format!("call {nth} of {calls} with {fault:?}: {:?}", opened.as_ref().err());
             if let Ok(store) = &opened {

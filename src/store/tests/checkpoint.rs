@@ -45,7 +45,8 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
         .linked_slots()
         .filter(|s| !index.is_pathless_dir(*s))
         .filter_map(|s| {
-            let (node, dir) = (index.at(s), index.at(s).dir.as_ref()?);
+            let node = index.at(s);
+            let dir = index.at(s).dir.as_ref()?;
             let mode = (dir.attr.mode, dir.attr.uid, dir.attr.mtime, dir.recorded, dir.subdirs);
             Some(format!("{:?} {mode:?} {}", node.name.escape_ascii().to_string(), node.blocks))
         })
@@ -89,7 +90,8 @@ impl Left {
 #[test]
 fn a_clean_stop_is_believed_once() {
     let mut bench = rich();
-    let (tree_before, before) = (tree(&bench), state(&bench));
+    let tree_before = tree(&bench);
+    let before = state(&bench);
     // `before` was captured after `tree_before`, because reading the tree changes the eviction order.
     for round in 0..3 {
         bench.close_and_reopen();
@@ -204,7 +206,8 @@ fn a_damaged_checkpoint_is_not_believed_at_any_byte() {
 #[test]
 fn a_checkpoint_that_contradicts_itself_leaves_nothing_behind() {
     let mut bench = rich();
-    let (tree_before, before) = (tree(&bench), state(&bench));
+    let tree_before = tree(&bench);
+    let before = state(&bench);
     bench.close_and_reopen();
     let before = (state(&bench).0.len() == before.0.len()).then(|| state(&bench)).unwrap();
     let left = Left::by(&mut bench);
@@ -214,7 +217,8 @@ fn a_checkpoint_that_contradicts_itself_leaves_nothing_behind() {
     let last = entries.remove(at);
     entries.push(last);
     let larger = CheckpointEntry { blocks: last.blocks + 8, ..last };
-    let (one_less, twice) = (&entries[..entries.len() - 1], [entries.clone(), vec![last]].concat());
+    let one_less = &entries[..entries.len() - 1];
+    let twice = [entries.clone(), vec![last]].concat();
     let sibling = one_less.iter().find(|entry| entry.parent == last.parent).unwrap();
     let clashes =
         [CheckpointEntry { name: sibling.name, ..last }, CheckpointEntry { cookie: sibling.cookie, ..last }];
@@ -333,7 +337,8 @@ fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
 fn a_hand_over_saves_the_order_before_its_stop() {
     let mut bench = rich();
     bench.recovery().prepare_hand_over();
-    let (order, saved) = (bench.root().join(layout::ORDER), state(&bench));
+    let order = bench.root().join(layout::ORDER);
+    let saved = state(&bench);
     let prepared = fs::read(&order).unwrap();
     get(&bench, b"two").unwrap();
     let before = state(&bench);

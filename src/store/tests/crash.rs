@@ -51,7 +51,8 @@ impl Rig {
     /// Simulates a crash: copies the store when `operation` reaches `step`, and opens the copy.
     fn crashed(&self, step: &str, operation: &dyn Fn(&Arc<Store>) -> Result<()>) -> (TempDir, Arc<Store>) {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (self.bench.root(), dir.path().join("store"));
+        let from = self.bench.root();
+        let to = dir.path().join("store");
         let copy = move || {
             let done = Command::new("cp").arg("-a").arg("--sparse=never").args([&from, &to]).status();
             assert!(done.unwrap().success());

@@ -329,8 +329,10 @@ fn empty_shards_are_pruned_by_a_repair_only() {
 fn format_file_and_ledger_are_never_made_anew() {
     let bench = store(Checksum::Off);
     let root = bench.root();
-    let (superblock, ledger) = (root.join("FENCEFS"), root.join("ledger.redb"));
-    let (good, whole) = (std::fs::read(&superblock).unwrap(), std::fs::read(&ledger).unwrap());
+    let superblock = root.join("FENCEFS");
+    let ledger = root.join("ledger.redb");
+    let good = std::fs::read(&superblock).unwrap();
+    let whole = std::fs::read(&ledger).unwrap();
     std::fs::write(&superblock, b"{").unwrap();
     let (summary, found) = checked(&bench, REPAIR);
     assert_eq!(

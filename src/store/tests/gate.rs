@@ -118,7 +118,8 @@ fn progress_only_grows() {
 /// checkpoint.
 fn at_step(rig: &mut Rig, step: &str, operation: impl FnOnce(&mut Rig)) -> bool {
     let dir = tempfile::tempdir().unwrap();
-    let (from, to) = (rig.bench.root(), dir.path().join("store"));
+    let from = rig.bench.root();
+    let to = dir.path().join("store");
     let once = std::sync::Once::new();
     // Another scan thread may delete empty shards during the copy, so tolerate errors from cp. No valid record is
     // affected.

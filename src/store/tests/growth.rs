@@ -30,7 +30,8 @@ fn allocations_are_judged_by_all_that_is_written() {
     put(&bench, b"k", b"value").unwrap();
     bench.lifecycle().stop_keeper();
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
-    let (first, second) = (begin(b"a"), begin(b"b"));
+    let first = begin(b"a");
+    let second = begin(b"b");
     bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
     let refused = bench.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
     assert_eq!((refused.kind(), allocated(second.file())), (Kind::NoSpace, 0));
@@ -165,7 +166,8 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
     bench.watch().sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
-    let (store, file) = (Arc::clone(&bench), Arc::clone(other.file()));
+    let store = Arc::clone(&bench);
+    let file = Arc::clone(other.file());
     let look = move || {
         file.write_all_at(&[8; 64 << 10], 64 << 10).unwrap();
         store.watch().sample_writes();

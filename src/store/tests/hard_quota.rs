@@ -18,7 +18,8 @@ fn cap(store: &Store, spare_bytes: u64) -> u64 {
 #[test]
 fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
     let bench = Bench::new(StoreSettings::default());
-    let (dir, [a, b, c]) = (default_dir(&bench), [b'a', b'b', b'c'].map(|letter| [letter; 24]));
+    let dir = default_dir(&bench);
+    let [a, b, c] = [b'a', b'b', b'c'].map(|letter| [letter; 24]);
     put(&bench, &a, b"a").unwrap();
     put(&bench, &b, b"b").unwrap();
     let inner = bench.make_dir(dir, &c, owner()).unwrap();
@@ -39,7 +40,9 @@ fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
 #[test]
 fn a_full_tenant_gets_no_block_for_a_longer_key_or_a_time_to_live() {
     let bench = Bench::new(StoreSettings::default());
-    let (dir, empty, long) = (default_dir(&bench), [b'e'; 28], [b'l'; 200]);
+    let dir = default_dir(&bench);
+    let empty = [b'e'; 28];
+    let long = [b'l'; 200];
     let id = put(&bench, &empty, b"").unwrap();
     put(&bench, &long, b"long").unwrap();
     put(&bench, b"k", b"k").unwrap();

@@ -97,7 +97,8 @@ fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let mut bench = bench(StoreSettings::default());
     bench.sync_names().unwrap();
     pass_horizon(&bench);
-    let (before, dir) = (noted(&bench), default_dir(&bench));
+    let before = noted(&bench);
+    let dir = default_dir(&bench);
     let mut staged = stage(&bench, dir, b"new", b"value").unwrap();
     staged.write_out().unwrap();
     bench.publish(&mut staged, true).unwrap();

@@ -110,8 +110,8 @@ fn tenants_come_with_their_keys_and_keys_that_share_a_path_do_not_mix() {
         assert_eq!(value_of(&bench, name, key_bytes).unwrap(), value);
     }
     assert_eq!(value_of(&bench, "default", b"c::::/_"), None);
-    let (made, there) =
-        (fs::metadata(bench.root().join("data/t/tenantA")).unwrap(), fs::metadata(top).unwrap());
+    let made = fs::metadata(bench.root().join("data/t/tenantA")).unwrap();
+    let there = fs::metadata(top).unwrap();
     assert_eq!((made.mode() & 0o7777, made.uid(), made.gid()), (0o750, there.uid(), there.gid()));
     bench.sound();
 }
@@ -453,7 +453,8 @@ mod steps {
         for step in STEPS {
             let rig = Rig::new();
             let dir = tempfile::tempdir().unwrap();
-            let (from, to) = (rig.bench.root(), dir.path().join("store"));
+            let from = rig.bench.root();
+            let to = dir.path().join("store");
             let copied = std::sync::Once::new();
             let copy = move || {
                 copied.call_once(|| {

@@ -26,8 +26,8 @@ struct Large {
 }
 
 fn add(index: &mut Index, parent: NodeId, name: &str, dir: Option<Directory>) -> NodeId {
-    let (tenant, kind) =
-        (index.at(parent.slot()).tenant, dir.as_ref().map_or(RecordKind::File, |_| RecordKind::Directory));
+    let tenant = index.at(parent.slot()).tenant;
+    let kind = dir.as_ref().map_or(RecordKind::File, |_| RecordKind::Directory);
     let id = index.add_pending(parent, name.as_bytes(), tenant, kind, dir);
     index.link(id, 8, Timespec::default()).unwrap();
     id
@@ -173,7 +173,8 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
 fn keys_that_are_set_aside_and_evicted_and_their_ghosts_cost_no_long_hold() {
     let large = Large::new(false);
     let Large { bench, top, keys } = &large;
-    let (own, number) = (large.add_to_default("own"), large.number(*top));
+    let own = large.add_to_default("own");
+    let number = large.number(*top);
     bench.index().lock().change_tenant(number, |tenant| tenant.reserve_bytes = u64::MAX);
     assert_eq!(large.victim(None), Search::Found(own));
     large.assert_short("setting a reserve's keys aside");

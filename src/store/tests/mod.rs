@@ -289,7 +289,8 @@ fn record_path(root: &Path, tenant_name: &str, key: &[u8], kind: RecordKind) -> 
 
 /// Returns the path of a shard of `epoch` that does not exist, and is not the shard of the record `name`.
 fn free_shard(epoch: &Path, name: &str) -> PathBuf {
-    let (shards, digest) = (Superblock::new().shards(), Digest::parse(name.as_bytes()).unwrap());
+    let shards = Superblock::new().shards();
+    let digest = Digest::parse(name.as_bytes()).unwrap();
     let mut others = (0..=u16::MAX).map(|n| Digest::from_u128(u128::from(n) << 112));
     let free =
         |other: &Digest| shards.of(*other) != shards.of(digest) && !epoch.join(shards.path(*other)).exists();

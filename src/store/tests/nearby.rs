@@ -9,7 +9,8 @@ use crate::store::record_file::RecordPath;
 /// Reads a value through its file handle, even if its path is cached.
 fn by_handle(store: &Store, id: NodeId) -> Result<Option<Vec<u8>>> {
     let locked = store.records().lock_key(id)?.unwrap();
-    let (tenant_epoch, place) = (&locked.tenant_epoch, &locked.place);
+    let tenant_epoch = &locked.tenant_epoch;
+    let place = &locked.place;
     let found = store.records().open_by_handle(tenant_epoch, place, id)?;
     found.map(|(file, _)| crate::os::read_all(&file)).transpose()
 }
@@ -85,7 +86,8 @@ fn a_clean_stop_keeps_the_handles_and_a_copy_has_none_of_them() {
 #[test]
 fn a_change_that_would_wait_is_known_beforehand() {
     let bench = Bench::new(StoreSettings::default());
-    let (id, dir) = (put(&bench, b"a", b"one").unwrap(), default_dir(&bench));
+    let id = put(&bench, b"a", b"one").unwrap();
+    let dir = default_dir(&bench);
     bench.rename((dir, b"a"), (dir, b"b"), crate::os::RenameHow::Replace).unwrap();
     // Keep the file open so that its path stays in the kernel's cache. A cache-only lookup can still fail if anything
     // on the machine is mounted at that moment, so try several times.

@@ -34,7 +34,9 @@ pub(super) fn write_bucket(dir: &Path, id: u64, values: &[(&[u8], &[u8])]) {
         let length = bytes.len();
         [&[field << 3 | 2, length as u8 & 127 | 128, (length >> 7) as u8], bytes].concat()
     }
-    let (mut data, mut keys, mut places) = (Vec::new(), Vec::new(), Vec::new());
+    let mut data = Vec::new();
+    let mut keys = Vec::new();
+    let mut places = Vec::new();
     for (key, value) in values {
         let place = [number(1, data.len()), number(2, key.len()), number(3, value.len())].concat();
         keys.extend(bytes(2, key));
@@ -154,7 +156,8 @@ fn damaged_cut_and_foreign_files_are_named_and_the_rest_arrives() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     for id in 1..=5 {
-        let (key, value) = (format!("a\0{id}"), [id as u8; 300]);
+        let key = format!("a\0{id}");
+        let value = [id as u8; 300];
         write_bucket(dir.path(), id, &[(key.as_bytes(), &value), (format!("b\0{id}").as_bytes(), &value)]);
     }
     fs::remove_file(at("1.meta")).unwrap();

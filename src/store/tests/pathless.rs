@@ -238,7 +238,8 @@ fn unlinked_and_renamed_by_its_path_once_that_is_free() {
 #[test]
 fn they_move_to_a_path_and_back_and_change_places() {
     let mut bench = imported(StoreSettings::default(), &[b"x//y", b"plain"]);
-    let (top, hidden) = (default_dir(&bench), bench.unspelled(&Tenant::default_tenant()).unwrap());
+    let top = default_dir(&bench);
+    let hidden = bench.unspelled(&Tenant::default_tenant()).unwrap();
     bench.rename((hidden, b"x//y"), (top, b"plain"), RenameHow::Exchange).unwrap();
     assert_eq!(get(&bench, b"plain").unwrap(), b"value of x//y");
     assert_eq!(get(&bench, b"x//y").unwrap(), b"value of plain");

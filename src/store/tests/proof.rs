@@ -121,7 +121,8 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
         records(&bench.root()).into_iter().filter(|path| path.starts_with(&below)).collect::<Vec<_>>()
     };
     // Replace one of a's records with one of b's, so that the listed names stay the same.
-    let (place, foreign) = (of("a").pop().unwrap(), of("b").pop().unwrap());
+    let place = of("a").pop().unwrap();
+    let foreign = of("b").pop().unwrap();
     std::fs::rename(&foreign, &place).unwrap();
     let inode = place.symlink_metadata().unwrap().ino();
     let (looked_into, strangers) = looks();

@@ -9,7 +9,8 @@ use crate::os::RenameHow;
 fn beside(store: &Arc<Store>, other: impl Fn(&Store) + Send + 'static, main: impl FnOnce()) {
     let stop = Arc::new(AtomicBool::new(false));
     let thread = std::thread::spawn({
-        let (store, stop) = (Arc::clone(store), Arc::clone(&stop));
+        let store = Arc::clone(store);
+        let stop = Arc::clone(&stop);
         move || {
             while !stop.load(Ordering::Relaxed) {
                 other(&store);
@@ -49,7 +50,8 @@ fn a_value_is_found_while_it_is_being_renamed() {
 #[test]
 fn a_look_during_an_exchange_counts_the_right_file() {
     let bench = Bench::new(StoreSettings::default());
-    let (small, large) = (vec![1; 10], vec![2; 50_000]);
+    let small = vec![1; 10];
+    let large = vec![2; 50_000];
     let a = put(&bench, b"a", &small).unwrap();
     put(&bench, b"b", &large).unwrap();
     let dir = default_dir(&bench);

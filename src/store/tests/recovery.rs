@@ -173,7 +173,8 @@ fn strangers_are_left_at_every_level() {
     let mut bench = Bench::new(StoreSettings::default());
     put(&bench, b"good", b"good").unwrap();
     bench.drop_store();
-    let (root, outside) = (bench.root(), bench.dir.path().join("outside"));
+    let root = bench.root();
+    let outside = bench.dir.path().join("outside");
     fs::create_dir_all(outside.join("ab/cd")).unwrap();
     fs::copy(bench.record(b"good"), outside.join("ab/cd/record")).unwrap();
     let mut planted = Vec::new();

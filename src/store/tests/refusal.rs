@@ -77,7 +77,8 @@ fn data_that_is_missing_is_not_made_anew() {
     bench.storage().register_with(&ledger).unwrap();
     drop(ledger);
     bench.drop_store();
-    let (data, aside) = (bench.root().join("data"), bench.dir.path().join("aside"));
+    let data = bench.root().join("data");
+    let aside = bench.dir.path().join("aside");
     fs::rename(&data, &aside).unwrap();
     let before = fs::read(bench.root().join("ledger.redb")).unwrap();
     let e = open_when_free(&bench.root(), &bench.settings).unwrap_err();
@@ -94,7 +95,8 @@ fn a_link_in_place_of_a_managed_directory_is_not_followed() {
     for name in ["data", "data/.staging", "data/.quarantine", "data/t", "data/t/default/0"] {
         let mut bench = Bench::new(StoreSettings::default());
         bench.drop_store();
-        let (path, aside) = (bench.root().join(name), bench.dir.path().join("aside"));
+        let path = bench.root().join(name);
+        let aside = bench.dir.path().join("aside");
         fs::rename(&path, &aside).unwrap();
         fs::write(aside.join("precious"), "x").unwrap();
         std::os::unix::fs::symlink(&aside, &path).unwrap();

@@ -170,7 +170,8 @@ fn a_tenants_removal_takes_what_is_the_tenants_and_nothing_else() {
     let dir = fill(&bench, "a");
     fill(&bench, "b");
     bench.set_tenant_quota(&tenant("a"), Some(1 << 30)).unwrap();
-    let (before, b_before) = (tree(&bench), status_of(&bench, "b"));
+    let before = tree(&bench);
+    let b_before = status_of(&bench, "b");
     remove(&bench, &of_tenant("a", 3));
     assert_eq!(of(&bench, "a"), [b""; 0]);
     assert_eq!(status_of(&bench, "a"), (3, "ready", 0, 0));
@@ -307,7 +308,8 @@ fn a_conditional_put_is_refused_once_the_scope_has_moved_on() {
 #[test]
 fn a_scope_is_closed_until_it_is_opened() {
     let bench = Bench::new(StoreSettings::default());
-    let (a, b) = (fill(&bench, "a"), fill(&bench, "b"));
+    let a = fill(&bench, "a");
+    let b = fill(&bench, "b");
     bench.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(status_of(&bench, "a").1, "removing");
     assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
@@ -356,7 +358,8 @@ fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
 fn a_removal_waits_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());
     let dir = fill(&bench, "a");
-    let (sub, value) = (bench.child(dir, b"sub").unwrap(), bench.child(dir, b"value").unwrap());
+    let sub = bench.child(dir, b"sub").unwrap();
+    let value = bench.child(dir, b"value").unwrap();
     bench.retain(sub).unwrap();
     bench.retain(value).unwrap();
     let events = bench.subscribe();
@@ -595,7 +598,8 @@ fn epoch_directories_are_judged_by_the_markers() {
     bench.drop_store();
     std::fs::create_dir(bench.root().join("data/t/a/5")).unwrap();
     let ledger = || std::fs::read(bench.root().join("ledger.redb")).unwrap();
-    let (before, beside) = (ledger(), names_in(&bench.root()));
+    let before = ledger();
+    let beside = names_in(&bench.root());
     let refused = open_store(&bench.root(), &StoreSettings::default()).unwrap_err();
     assert_eq!(refused.kind(), Kind::Corrupt);
     assert!(ledger() == before, "a refused start changed the ledger");
@@ -649,7 +653,8 @@ fn modes_of_what_is_made_are_private() {
 fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
-    let (quarantine, stranger) = (bench.root().join("data/.quarantine"), bench.root().join("data/t/a/notes"));
+    let quarantine = bench.root().join("data/.quarantine");
+    let stranger = bench.root().join("data/t/a/notes");
     for n in 0..limits::QUARANTINED_RECORDS {
         std::fs::write(quarantine.join(format!("kept.{n}")), "x").unwrap();
     }

@@ -64,7 +64,8 @@ fn a_failed_step_leaves_the_scope_closed_and_counted_and_can_be_repeated() {
         for step in STEPS {
             let rig = rig();
             let store = &rig.bench;
-            let (a, b) = (status_of(store, "a"), status_of(store, "b"));
+            let a = status_of(store, "a");
+            let b = status_of(store, "b");
             fail::cfg(step, "return").unwrap();
             let e = store.remove(&removal).expect_err(step);
             assert!(e.to_string().contains(step), "{step}: {e}");
@@ -98,8 +99,10 @@ fn a_failed_step_leaves_the_scope_closed_and_counted_and_can_be_repeated() {
 /// Simulates a crash: copies the store when the removal reaches `step`, after `times_before` earlier hits.
 fn crashed_at(rig: &Rig, step: &'static str, times_before: usize, removal: &Pending) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let (from, to) = (rig.bench.root(), dir.path().join("store"));
-    let (seen, copied) = (std::sync::atomic::AtomicUsize::new(0), AtomicBool::new(false));
+    let from = rig.bench.root();
+    let to = dir.path().join("store");
+    let seen = std::sync::atomic::AtomicUsize::new(0);
+    let copied = AtomicBool::new(false);
     let copy = move || {
         if seen.fetch_add(1, Ordering::SeqCst) == times_before && !copied.swap(true, Ordering::SeqCst) {
             let done =

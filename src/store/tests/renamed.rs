@@ -81,7 +81,9 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
     let calls = std::rc::Rc::new(Cell::new(0));
-    let (from, to, count) = (bench.root(), copies.path().to_owned(), std::rc::Rc::clone(&calls));
+    let from = bench.root();
+    let to = copies.path().to_owned();
+    let count = std::rc::Rc::clone(&calls);
     at_calls(Some(Box::new(move |call: &str| {
         if ["open", "stat", "statfs", "getxattr"].contains(&call) {
             // This call changes nothing on disk, so skip the copy: the copy at the next call captures the same state.
@@ -145,7 +147,8 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         bench.rename((top, b"from"), (top, b"other"), RenameHow::Exchange).unwrap();
         assert!(!is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}");
-        let (from, other) = (dir(&bench, b"from"), dir(&bench, b"other"));
+        let from = dir(&bench, b"from");
+        let other = dir(&bench, b"other");
         let id = bench.child(other, b"k").unwrap();
         assert_eq!(bench.attr(id).unwrap().unwrap().attr.size_bytes, 5);
         let it = bench.identity(id).unwrap();
@@ -325,7 +328,8 @@ fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
         let _scenario = FailScenario::setup();
         clear(&bench);
         fill_both(&bench);
-        let (top, expected) = (default_dir(&bench), exchanged(&tree(&bench), b"to"));
+        let top = default_dir(&bench);
+        let expected = exchanged(&tree(&bench), b"to");
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
         bench.rename((top, b"from"), (top, b"to"), RenameHow::Exchange).unwrap();
         note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);

@@ -35,7 +35,8 @@ fn a_rename_by_copying_fills_no_hole() {
     file.write_all_at(b"second", 1 << 20).unwrap();
     file.set_len(2 << 20).unwrap();
     bench.end_edit(id, &file).unwrap();
-    let (value, bytes) = (get(&bench, &long(b'1')).unwrap(), bench.index().lock().counted_bytes(id));
+    let value = get(&bench, &long(b'1')).unwrap();
+    let bytes = bench.index().lock().counted_bytes(id);
     bench.rename((dir, &long(b'1')), (dir, &long(b'2')), RenameHow::Replace).unwrap();
     assert_eq!(bench.index().lock().counted_bytes(id), bytes);
     assert!(bytes < 1 << 20 && value.len() == 2 << 20);

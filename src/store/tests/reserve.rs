@@ -86,7 +86,8 @@ fn reserves_that_cannot_be_kept_are_refused() {
     for name in [b"t", b"u"] {
         bench.make_own_tenant(name, 0o755).unwrap();
     }
-    let (t, u) = (tenant("t"), tenant("u"));
+    let t = tenant("t");
+    let u = tenant("u");
     bench.set_tenant_reserve(&t, Some(200 * KIB)).unwrap();
     let refused = |result: Result<()>, says: &str| {
         let e = result.unwrap_err();

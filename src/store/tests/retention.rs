@@ -199,7 +199,8 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     if !rustix::process::geteuid().is_root() {
         return eprintln!("skipped: needs root");
     }
-    let (bench, user) = (of_size(2048), Owner { uid: 1502, gid: 1502, ..owner() });
+    let bench = of_size(2048);
+    let user = Owner { uid: 1502, gid: 1502, ..owner() };
     let [own, other] = [b"t", b"u"].map(|name| bench.make_tenant(name, 0o755, 1502, 1502).unwrap());
     let [plain, retained] = [b"a", b"b"].map(|name| put_pinned(&bench, own, name, &VALUE, user).unwrap());
     [plain, retained].into_iter().for_each(|id| bench.set_pinned(id, false).unwrap());

@@ -265,7 +265,8 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     }
     put(&bench, b"d", &VALUE).unwrap();
     let published = put(&bench, b"e", &VALUE);
-    let (left, errors) = (names(&bench), bench.counters.eviction_errors.load(Ordering::Relaxed));
+    let left = names(&bench);
+    let errors = bench.counters.eviction_errors.load(Ordering::Relaxed);
     assert!(bench.set_immutable(b"a", false));
     published.unwrap();
     assert_eq!(left, ["a", "c", "d", "e"]);
@@ -345,7 +346,8 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     for name in [b"a", b"b"] {
         put(&bench, name, &VALUE).unwrap();
     }
-    let (a, used) = (bench.child(default_dir(&bench), b"a").unwrap(), bench.usage(None).0);
+    let a = bench.child(default_dir(&bench), b"a").unwrap();
+    let used = bench.usage(None).0;
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     let (second, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(&vec![1; 128 * 1024]).unwrap();
@@ -422,7 +424,8 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     // Stop the background threads, which would check the quota too.
     bench.lifecycle().stop_keeper();
     let _scenario = fail::FailScenario::setup();
-    let (store, looks) = (Arc::downgrade(&bench), Arc::new(std::sync::atomic::AtomicUsize::new(0)));
+    let store = Arc::downgrade(&bench);
+    let looks = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let counted = Arc::clone(&looks);
     let look = move || {
         let store = store.upgrade().unwrap();
@@ -488,7 +491,8 @@ fn the_watch_does_not_rest_beside_a_writer() {
     let _scenario = fail::FailScenario::setup();
     assert!(bench.writes().may_rest(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
-    let (store, begun) = (Arc::clone(&*bench), Arc::clone(&staged));
+    let store = Arc::clone(&*bench);
+    let begun = Arc::clone(&staged);
     let dir = default_dir(&bench);
     let begin = move || {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
@@ -541,7 +545,8 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
     let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().hold();
-    let (store, other) = (Arc::clone(&bench), std::sync::Mutex::new(Some(other)));
+    let store = Arc::clone(&bench);
+    let other = std::sync::Mutex::new(Some(other));
     let end_other =
         move || other.lock().unwrap().take().into_iter().for_each(|it| store.quotas().release(it));
     fail::cfg_callback("reserve.pause", end_other).unwrap();

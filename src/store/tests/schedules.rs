@@ -416,7 +416,8 @@ fn a_watch_that_empties_what_is_claimed_is_found() {
 #[test]
 fn in_every_order_a_tenant_goes_only_empty() {
     let bench = quiet(3);
-    let (store, round) = (Arc::clone(&bench), AtomicU64::new(0));
+    let store = Arc::clone(&bench);
+    let round = AtomicU64::new(0);
     explore(250, move || {
         let name = format!("t{}", round.fetch_add(1, Ordering::Relaxed));
         let dir = store.make_own_tenant(name.as_bytes(), 0o755).unwrap();
@@ -430,7 +431,8 @@ fn in_every_order_a_tenant_goes_only_empty() {
             let name = name.clone();
             move |store| when_open(|| store.remove_tenant(name.as_bytes()))
         });
-        let (put, removed) = (put.join().unwrap(), remover.join().unwrap());
+        let put = put.join().unwrap();
+        let removed = remover.join().unwrap();
         assert_ne!(put.is_ok(), removed.is_ok(), "put {put:?}, removed {removed:?}");
         if put.is_ok() {
             read_beside(&store, dir, b"k");
@@ -455,7 +457,9 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
         let other = beside(&store, move |store| put_in(store, over, b"other", &VALUE));
         let moved = beside(&store, move |store| store.rename((top, b"a"), (from, b"a"), RenameHow::Replace));
         let renamed = store.rename((top, b"from"), (top, b"over"), RenameHow::Replace);
-        let (put, other, moved) = (put.join().unwrap(), other.join().unwrap(), moved.join().unwrap());
+        let put = put.join().unwrap();
+        let other = other.join().unwrap();
+        let moved = moved.join().unwrap();
         assert!(put.is_ok(), "a directory that moves takes nothing from who puts into it: {put:?}");
         assert_whole(&store);
         let found = tree(&store);
@@ -542,7 +546,8 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
 #[test]
 fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let bench = quiet(2);
-    let (store, shared) = (Arc::clone(&bench), Arc::new(AtomicU64::new(0)));
+    let store = Arc::clone(&bench);
+    let shared = Arc::new(AtomicU64::new(0));
     let told = Arc::clone(&shared);
     explore(100, move || {
         let first = store.horizon().syncs_begun();

@@ -72,7 +72,8 @@ fn expired(store: &Store) -> u64 {
 fn a_tenants_keys_are_gone_after_its_time_and_then_deleted() {
     let bench = still();
     ttl_of_default(&bench, Some(100));
-    let (old, young) = (aged(&bench, b"old", 101), aged(&bench, b"young", 40));
+    let old = aged(&bench, b"old", 101);
+    let young = aged(&bench, b"young", 40);
     let elsewhere = bench.make_own_tenant(b"t", 0o755).unwrap();
     let other = put_in(&bench, elsewhere, b"old", b"v").unwrap();
     age(&bench, other, 1_000_000);
@@ -122,7 +123,8 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
 #[test]
 fn a_keys_own_time_wins_over_its_tenants() {
     let bench = still();
-    let (long, short) = (aged(&bench, b"long", 200), aged(&bench, b"short", 20));
+    let long = aged(&bench, b"long", 200);
+    let short = aged(&bench, b"short", 20);
     assert!(!bench.set_ttl(long, Some(1000)).unwrap());
     assert!(!bench.set_ttl(short, Some(10)).unwrap(), "it had none before");
     ttl_of_default(&bench, Some(100));
@@ -161,8 +163,9 @@ fn a_pinned_key_lives_until_it_is_unpinned() {
 fn a_change_of_content_or_of_its_time_puts_the_deadline_off() {
     let bench = still();
     ttl_of_default(&bench, Some(100));
-    let (touched, edited, cut) =
-        (aged(&bench, b"touched", 99), aged(&bench, b"edited", 99), aged(&bench, b"cut", 99));
+    let touched = aged(&bench, b"touched", 99);
+    let edited = aged(&bench, b"edited", 99);
+    let cut = aged(&bench, b"cut", 99);
     age(&bench, touched, 0);
     let (file, _) = bench.begin_edit(edited).unwrap().unwrap();
     (&*file).write_all(b"new").unwrap();
@@ -228,7 +231,8 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
 fn a_time_to_live_follows_its_key_to_another_name() {
     let bench = still();
     let dir = default_dir(&bench);
-    let (a, b) = (aged(&bench, b"a", 20), put(&bench, b"b", b"b").unwrap());
+    let a = aged(&bench, b"a", 20);
+    let b = put(&bench, b"b", b"b").unwrap();
     bench.set_ttl(a, Some(100)).unwrap();
     bench.rename((dir, b"a"), (dir, b"c"), RenameHow::Replace).unwrap();
     assert!(bench.time_left(a).unwrap() <= Duration::from_secs(80));

@@ -67,7 +67,8 @@ impl Policy for Counting {
 
 /// Creates a store without background eviction, and a counter of the keys that its searches examine.
 fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
-    let (bench, asked) = (with_limits(kib, None, name), Arc::new(AtomicUsize::new(0)));
+    let bench = with_limits(kib, None, name);
+    let asked = Arc::new(AtomicUsize::new(0));
     let policy = evict::new(name, EvictOptions::default());
     bench.index().lock().order = Order::new(Box::new(Counting { policy, asked: Arc::clone(&asked) }));
     (bench, asked)

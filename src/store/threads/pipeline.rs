@@ -28,7 +28,8 @@ pub(in crate::store) fn run<J: Send, T: Send>(
     std::thread::scope(|scope| {
         let work = &work;
         let spawn = |_| {
-            let ((give, jobs), (finished, results)) = (mpsc::channel(), mpsc::channel());
+            let (give, jobs) = mpsc::channel();
+            let (finished, results) = mpsc::channel();
             let run = move || _ = jobs.into_iter().try_for_each(|job| finished.send(work(job)));
             std::thread::Builder::new().name("fencefs-walk".into()).spawn_scoped(scope, run).ok()?;
             Some((give, results))
@@ -36,7 +37,8 @@ pub(in crate::store) fn run<J: Send, T: Send>(
         let lanes: Vec<_> = (0..threads).filter_map(spawn).collect();
         let lost = || Error::new(Kind::Invalid, "a thread of fencefs panicked; please report this bug");
         let result_of = |job: usize| lanes[job % lanes.len()].1.recv().map_err(|_| lost())?;
-        let (mut given, mut taken) = (0, 0);
+        let mut given = 0;
+        let mut taken = 0;
         while let Some(job) = next_job()? {
             if lanes.is_empty() {
                 take(work(job)?)?;
@@ -60,7 +62,8 @@ mod tests {
     #[test]
     fn results_come_in_order_up_to_the_first_error() {
         for (threads, failing, expected) in [(0, 100, 100), (3, 100, 100), (0, 41, 41), (3, 41, 41)] {
-            let (mut jobs, mut results) = (0..100, Vec::new());
+            let mut jobs = 0..100;
+            let mut results = Vec::new();
             let work = |job| if job == failing { Err(Error::new(Kind::Corrupt, "bad")) } else { Ok(job) };
             let take = |result| {
                 results.push(result);

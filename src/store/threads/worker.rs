@@ -44,7 +44,8 @@ impl WakeSignal {
 
     /// Sleeps for `time`, or until stopped. A wake-up meanwhile is kept for the next [`WakeSignal::wait`].
     pub(in crate::store) fn rest(&self, time: Duration) {
-        let (until, mut requests) = (Instant::now() + time, self.requests.lock());
+        let until = Instant::now() + time;
+        let mut requests = self.requests.lock();
         while !requests.stop
             && let Some(left) = until.checked_duration_since(Instant::now())
         {

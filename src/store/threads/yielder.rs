@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn whoever_was_kept_long_gets_on_before_it_gives_way_again() {
-        let (yielder, start) = (Yielder::default(), Instant::now());
+        let yielder = Yielder::default();
+        let start = Instant::now();
         let at = |micros| start + Duration::from_micros(micros);
         assert!(yielder.is_due(at(0)));
         yielder.gave_way(at(0), at(9000));

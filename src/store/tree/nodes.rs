@@ -305,7 +305,8 @@ impl KeyTree {
     /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
     /// on meanwhile.
     pub(crate) fn check(&self) -> Vec<String> {
-        let (_alone, mut found) = (self.index.auditing.lock(), Vec::new());
+        let _alone = self.index.auditing.lock();
+        let mut found = Vec::new();
         let step = LongStep::begin(Phase::Checking);
         loop {
             let mut index = self.index.lock();

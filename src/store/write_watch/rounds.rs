@@ -77,7 +77,8 @@ impl WriteWatch {
     /// be kept.
     pub(crate) fn sample_writes(self: &Arc<Self>) {
         let round = self.writes.round.lock();
-        let (quota, mut samples) = (self.quotas.quota_bytes(), self.meter.samples());
+        let quota = self.quotas.quota_bytes();
+        let mut samples = self.meter.samples();
         // The disk is measured after the values, so that none is judged by a shortage from before its creation.
         let space = self.disk.recent_space();
         let is_full = space.is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES);
@@ -90,7 +91,8 @@ impl WriteWatch {
         let granted: u64 =
             samples.extract_if(.., |sample| sample.growth.is_granted).map(|sample| sample.bytes).sum();
         let mut holdings = self.meter.holdings(&by_tenant(samples.iter().chain(&lost)), space);
-        let (is_disk_short, open_bytes) = (holdings.is_disk_short(), holdings.open_bytes());
+        let is_disk_short = holdings.is_disk_short();
+        let open_bytes = holdings.open_bytes();
         lost.iter().for_each(|sample| holdings.discard(sample.growth.tenant, sample.bytes));
         let written = holdings.written_bytes();
         let near = written > 0 && written.saturating_add(limits::STAGED_RUSH_BYTES) > quota;
@@ -147,7 +149,8 @@ impl WriteWatch {
             is_readable: state.is_readable(),
             uncounted_bytes: sample.bytes,
         };
-        let (verdict, had_failed) = (verdict(growth, Moment::Sample(risk)), state.is_doomed());
+        let verdict = verdict(growth, Moment::Sample(risk));
+        let had_failed = state.is_doomed();
         if matches!(verdict, Verdict::Withhold(Cause::FullDisk) | Verdict::Discard(Cause::FullDisk))
             && !had_failed
         {
@@ -170,7 +173,8 @@ impl WriteWatch {
     /// otherwise cause every other key to be evicted. Nor are the values of a tenant whose edits exceed its quota, since
     /// eviction cannot take them: their growth stays with its open files. What a value has lost is always subtracted.
     fn count_idle_edits(&self, samples: &[WriteSample]) {
-        let (now, edits) = (Instant::now(), samples.iter().filter(|sample| sample.growth.is_edited));
+        let now = Instant::now();
+        let edits = samples.iter().filter(|sample| sample.growth.is_edited);
         let mut edited = BytesByTenant::new();
         edits
             .clone()
@@ -206,7 +210,8 @@ impl WriteWatch {
     /// Fails a value, evicts it if it is published, and truncates it if no reader can then see zeros.
     fn discard_sampled(self: &Arc<Self>, sample: &WriteSample, is_room_needed: bool, in_background: bool) {
         let WriteSample { node, growth: Growth { is_edited, .. }, ref state, ref file, .. } = *sample;
-        let (watch, lost) = (Arc::downgrade(self), Arc::clone(state));
+        let watch = Arc::downgrade(self);
+        let lost = Arc::clone(state);
         let may_truncate = move || {
             watch.upgrade().is_some_and(|watch| {
                 (!is_edited || watch.capacity.evict_edited(node))

@@ -38,7 +38,8 @@ pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> 
         attributes.retain(|(name, _)| name != record::XATTR && !state.is_own_attribute(name));
         Ok(attributes)
     };
-    let (wanted, present) = (inherited(old)?, inherited(file)?);
+    let wanted = inherited(old)?;
+    let present = inherited(file)?;
     // Remove outdated attributes first to make room for the new ones, since all attributes of a file share one
     // block.
     for (name, _) in present.iter().filter(|attribute| !wanted.contains(attribute)) {
@@ -50,7 +51,8 @@ pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> 
 
 /// Gives `file` the owner and the mode of `old`, less the set-id bits that writing has cleared.
 pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> {
-    let (attr, mode) = (os::stat(file)?, old.mode & 0o7777 & !lost_bits);
+    let attr = os::stat(file)?;
+    let mode = old.mode & 0o7777 & !lost_bits;
     let is_another = (attr.uid, attr.gid) != (old.uid, old.gid);
     if is_another {
         os::chown(file, Some(old.uid), Some(old.gid))?;

@@ -363,7 +363,8 @@ impl ValueWriter {
         })();
         let dir = made.or_else(|e| self.disk.staging().unlink(&staged_name).and(Err(e)))?;
         let node = self.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
-        let (file, state) = (Arc::new(file), Arc::new(StagedState::default()));
+        let file = Arc::new(file);
+        let state = Arc::new(StagedState::default());
         if kind == RecordKind::File {
             self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
             self.meter.wake_watch();

@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn a_statement_logs_a_burst_and_then_once_an_interval() {
-        let (mut limit, now) = (LogLimit::default(), Instant::now());
+        let mut limit = LogLimit::default();
+        let now = Instant::now();
         let logged = (0..1000).filter_map(|_| limit.admit(("a", 1), now)).count();
         assert_eq!(logged, BURST as usize);
         assert_eq!(limit.admit(("a", 2), now), Some(0));

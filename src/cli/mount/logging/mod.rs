@@ -94,7 +94,8 @@ pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result
     let is_journal = file.is_none() && stderr_is_journal();
     let limit = Mutex::new(LogLimit::default());
     builder.format(move |out, record| {
-        let (at, mut said) = (out.timestamp(), record.args().to_string());
+        let at = out.timestamp();
+        let mut said = record.args().to_string();
         if let Some(statement) = record.file_static().zip(record.line())
             && record.level() <= Level::Warn
             && level < LevelFilter::Debug

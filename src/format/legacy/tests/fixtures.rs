@@ -30,7 +30,8 @@ fn unpack() -> TempDir {
 
 /// Every file below `dir`: path relative to it, content.
 fn files(dir: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let (mut dirs, mut found) = (vec![dir.to_owned()], BTreeMap::new());
+    let mut dirs = vec![dir.to_owned()];
+    let mut found = BTreeMap::new();
     while let Some(next) = dirs.pop() {
         for entry in fs::read_dir(next).unwrap() {
             let entry = entry.unwrap().path();

@@ -18,7 +18,8 @@ impl Random {
 
     fn record(&mut self) -> (Vec<u8>, Vec<u8>, Vec<u8>) {
         let most = [4, 40, 700][self.below(3)];
-        let (mut key, value) = (self.up_to(most), self.up_to(most));
+        let mut key = self.up_to(most);
+        let value = self.up_to(most);
         key.push(b'k');
         let mut bytes = Vec::new();
         write(&mut bytes, &StorageKey::new(&key[..]).unwrap(), &mut &value[..], value.len() as u64).unwrap();
@@ -40,7 +41,10 @@ fn second_reader(bytes: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
         *rest = tail;
         Some(head)
     }
-    let (mut rest, mut key, mut value, mut fields) = (bytes, &b""[..], &b""[..], 0);
+    let mut rest = bytes;
+    let mut key = &b""[..];
+    let mut value = &b""[..];
+    let mut fields = 0;
     while !rest.is_empty() {
         fields += 1;
         let tag = number(&mut rest)?;
@@ -70,7 +74,8 @@ fn second_reader(bytes: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 /// The first reader in the second's terms.
 fn first_reader(bytes: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let record = locate_bytes(bytes).ok()?;
-    let (start, n) = (record.value.offset as usize, record.value.bytes as usize);
+    let start = record.value.offset as usize;
+    let n = record.value.bytes as usize;
     Some((record.storage_key.as_bytes().to_vec(), bytes[start..start + n].to_vec()))
 }
 

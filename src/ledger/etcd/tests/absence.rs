@@ -22,7 +22,8 @@ fn join(ledger: &EtcdLedger) -> Uuid {
 
 /// The ledger as it is seen by one to whom leases have these seconds left, one question after the other.
 fn whose_leases_have(server: &EtcdServer, settings: &EtcdSettings, left: &'static [i64]) -> EtcdLedger {
-    let (pass, asked_for) = (passing_on(server), AtomicU32::new(0));
+    let pass = passing_on(server);
+    let asked_for = AtomicU32::new(0);
     let (endpoint, _) = serving(move |asked| {
         if asked.path != "/v3/lease/timetolive" {
             return pass(asked);

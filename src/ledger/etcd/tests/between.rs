@@ -21,7 +21,8 @@ use crate::scope::{Generation, Mode, Scope};
 fn a_ledger_whose_answers_are_lost_does_what_a_list_would() {
     // Of its own: the calls come one after the other, and what is slow for one is slower for the next.
     let Some(server) = EtcdServer::start(&[]) else { return };
-    let (pass, calls) = (passing_on(&server), AtomicU32::new(0));
+    let pass = passing_on(&server);
+    let calls = AtomicU32::new(0);
     // No step of the protocol takes as many calls, so each of them is hit by each in the end.
     let (endpoint, _) = serving(move |asked| match calls.fetch_add(1, Ordering::Relaxed) % 23 {
         5 => Say::Nothing,
@@ -36,11 +37,13 @@ fn a_ledger_whose_answers_are_lost_does_what_a_list_would() {
 
 /// A ledger with one member; before its next change reaches etcd, something else is done there.
 fn overtaken(server: &EtcdServer, by: impl Fn(&EtcdLedger, Uuid) + Send + 'static) -> (EtcdLedger, Uuid) {
-    let (direct, storage) = (server.settings(), Uuid::new_v4());
+    let direct = server.settings();
+    let storage = Uuid::new_v4();
     let other = EtcdLedger::new(&direct).unwrap();
     other.register(storage, &[], Uuid::new_v4()).unwrap();
     other.submit(&Scope::Global, Mode::Physical, None).unwrap();
-    let (pass, changes) = (passing_on(server), AtomicU32::new(0));
+    let pass = passing_on(server);
+    let changes = AtomicU32::new(0);
     let (endpoint, _) = serving(move |asked| {
         let is_change = String::from_utf8_lossy(&asked.body).contains("request_put");
         if is_change && changes.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -68,13 +71,15 @@ fn who_is_forgotten_while_its_acknowledgement_is_on_its_way_has_not_acknowledged
 #[test]
 fn who_does_not_hear_of_his_acknowledgement_completes_the_request() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (pass, changes) = (passing_on(server), AtomicU32::new(0));
+    let pass = passing_on(server);
+    let changes = AtomicU32::new(0);
     let (endpoint, _) = serving(move |asked| {
         let is_change = String::from_utf8_lossy(&asked.body).contains("request_put");
         let answer = pass(asked);
         if is_change && changes.fetch_add(1, Ordering::Relaxed) == 0 { Say::Nothing } else { answer }
     });
-    let (direct, storage) = (server.settings(), Uuid::new_v4());
+    let direct = server.settings();
+    let storage = Uuid::new_v4();
     let other = EtcdLedger::new(&direct).unwrap();
     other.register(storage, &[], Uuid::new_v4()).unwrap();
     other.submit(&Scope::Global, Mode::Physical, None).unwrap();
@@ -87,7 +92,8 @@ fn who_does_not_hear_of_his_acknowledgement_completes_the_request() {
 #[test]
 fn a_poll_that_finds_nothing_new_reads_no_tenant() {
     let Some(server) = EtcdServer::shared() else { return };
-    let (pass, longest) = (passing_on(server), Arc::new(AtomicUsize::new(0)));
+    let pass = passing_on(server);
+    let longest = Arc::new(AtomicUsize::new(0));
     let noted = Arc::clone(&longest);
     let (endpoint, _) = serving(move |asked| {
         let answer = pass(asked);
@@ -108,7 +114,8 @@ fn a_poll_that_finds_nothing_new_reads_no_tenant() {
         longest.store(0, Ordering::SeqCst);
         (ledger.poll(storage).unwrap().len(), longest.load(Ordering::SeqCst))
     };
-    let (first, again) = (polled(), polled());
+    let first = polled();
+    let again = polled();
     assert!(first.1 > 50 * 100 && again.1 < 2_000, "{first:?} {again:?}");
     submit(0);
     assert_eq!((polled().0, polled().0), (1, 1));

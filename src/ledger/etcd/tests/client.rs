@@ -90,7 +90,8 @@ fn a_learner_is_passed_over_whatever_its_version() {
 
 #[test]
 fn nobody_there_is_an_error_that_names_everybody() {
-    let (one, two) = (nobody(), nobody());
+    let one = nobody();
+    let two = nobody();
     let client = client(&[&one, &two], "");
     let failure = call(&client).unwrap_err();
     assert!(matches!(&failure, Failure::Unreachable { endpoints, .. } if *endpoints == [one.clone(), two]));

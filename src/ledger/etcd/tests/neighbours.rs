@@ -28,7 +28,8 @@ fn no_fleet_begins_within_another_one_or_around_it() {
         [("", "/storage"), ("", "/x/y"), ("/storage", ""), ("/x/y", ""), ("/x", "/x/ack/z")]
     {
         let settings = server.settings();
-        let (there, refused) = (below(&settings, first), below(&settings, second));
+        let there = below(&settings, first);
+        let refused = below(&settings, second);
         join(&there);
         let e = refused.register(Uuid::new_v4(), &[], Uuid::new_v4()).unwrap_err();
         assert_eq!(e.kind(), Kind::Invalid, "{first} {second}: {e}");
@@ -45,7 +46,8 @@ fn fleets_that_are_one_within_the_other_go_on_and_say_what_to_do() {
     let Some(server) = EtcdServer::shared() else { return };
     for more in ["/storage", "/ack", "/open", "/retired", "/session/x"] {
         let settings = server.settings();
-        let (outer, inner) = (below(&settings, ""), below(&settings, more));
+        let outer = below(&settings, "");
+        let inner = below(&settings, more);
         let storages = [join(&outer), join(&outer)];
         let key = format!("{}{more}/ledger_id", settings.prefix);
         assert!(outer.commit(Vec::new(), vec![Op::put(&key, Uuid::new_v4().to_string())]).unwrap());

@@ -140,7 +140,9 @@ fn joining_and_submitting_have_an_order() {
 fn who_was_overtaken_by_a_copy_acknowledges_nothing() {
     let Some(server) = EtcdServer::shared() else { return };
     let [first, second] = daemons(server);
-    let (storage, token, next) = (Uuid::new_v4(), Uuid::new_v4(), Uuid::new_v4());
+    let storage = Uuid::new_v4();
+    let token = Uuid::new_v4();
+    let next = Uuid::new_v4();
     first.register(storage, &[], token).unwrap();
     first.submit(&Scope::Global, Mode::Physical, None).unwrap();
     second.register(storage, &[token], next).unwrap();
@@ -186,7 +188,8 @@ fn a_restart_of_etcd_loses_nothing() {
 fn another_ledger_at_the_same_place_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
     let settings = server.settings();
-    let (ledger, other) = (EtcdLedger::new(&settings).unwrap(), EtcdLedger::new(&settings).unwrap());
+    let ledger = EtcdLedger::new(&settings).unwrap();
+    let other = EtcdLedger::new(&settings).unwrap();
     let storage = join(&ledger);
     other.submit(&Scope::Global, Mode::Physical, None).unwrap();
     ledger.empty_for_a_test();
@@ -247,7 +250,8 @@ fn a_large_fleet_is_read_in_parts() {
     std::thread::scope(|s| {
         let storages: Vec<&Uuid> = storages.iter().collect();
         for some in storages.chunks(storages.len() / 8) {
-            let (ledger, some) = (&ledger, some.to_vec());
+            let ledger = &ledger;
+            let some = some.to_vec();
             s.spawn(move || {
                 some.iter().for_each(|id| ledger.register(**id, &[], Uuid::new_v4()).unwrap());
             });

@@ -213,8 +213,10 @@ impl Estimator {
         let new = || Sampled { slot: self.free_slots.pop().unwrap_or(next_slot), tenant, last };
         let key = self.keys.entry(digest).or_insert_with(new);
         key.last = last;
-        let (slot, value) = (key.slot, Value { digest, tenant, bytes, is_evictable });
-        let (mut evicted, mut is_largest_full) = (Vec::new(), false);
+        let slot = key.slot;
+        let value = Value { digest, tenant, bytes, is_evictable };
+        let mut evicted = Vec::new();
+        let mut is_largest_full = false;
         for at in (0..FACTORS.len()).filter(|at| chosen[*at]) {
             let scaled = |bytes: u64| (bytes as f64 * FACTORS[at] / self.weight()) as u64;
             let limits = Limits {

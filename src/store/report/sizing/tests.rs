@@ -26,7 +26,8 @@ fn ratios(estimator: &Estimator, tenant: Option<u32>) -> Vec<f64> {
 
 /// Conversations that share their first block and grow with each turn. Recent ones are likelier to go on.
 fn conversations(requests: usize) -> Vec<Vec<u64>> {
-    let (mut random, mut blocks) = (Random(7), 1..);
+    let mut random = Random(7);
+    let mut blocks = 1..;
     let mut all: Vec<Vec<u64>> = Vec::new();
     for _ in 0..requests {
         let reach = 1 << (7 + random.below(6));
@@ -41,13 +42,15 @@ fn conversations(requests: usize) -> Vec<Vec<u64>> {
 /// Plays requests through a cache of `keys` blocks, as an engine does, and returns its share of prefix hits.
 fn play(requests: &[Vec<u64>], name: PolicyName, keys: u64, mut watching: Option<&mut Estimator>) -> f64 {
     let mut policy = evict::new(name, EvictOptions::default());
-    let (mut hits, mut uses) = (0, 0);
+    let mut hits = 0;
+    let mut uses = 0;
     for request in requests {
         let prefix = request.iter().take_while(|block| policy.heat(**block as Slot).is_some()).count();
         hits += prefix;
         for (at, &block) in request.iter().enumerate() {
             uses += 1;
-            let (used, slot) = (access(0, block, keys), block as Slot);
+            let used = access(0, block, keys);
+            let slot = block as Slot;
             let is_there = policy.heat(slot).is_some();
             if is_there {
                 policy.touch(slot, at.checked_sub(1).map(|before| request[before] as Slot));
@@ -78,7 +81,9 @@ fn play(requests: &[Vec<u64>], name: PolicyName, keys: u64, mut watching: Option
 
 #[test]
 fn sampled_estimates_are_within_two_points_of_real_caches() {
-    let (requests, keys, policy) = (conversations(8000), 5000, PolicyName::MqChain);
+    let requests = conversations(8000);
+    let keys = 5000;
+    let policy = PolicyName::MqChain;
     let mut estimator = estimator(policy);
     let now = play(&requests, policy, keys, Some(&mut estimator));
     assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS, "fewer than the 40,000 keys of the largest size");

@@ -311,7 +311,8 @@ impl World<'_> {
 
     fn edit(&mut self, path: &Path, offset: usize, data: Data) -> Result<()> {
         let store = self.store().clone();
-        let (id, end) = (node(&store, path)?, (offset + data.length) as u64);
+        let id = node(&store, path)?;
+        let end = (offset + data.length) as u64;
         let (file, _) = store.begin_edit(id)?.ok_or_else(gone)?;
         let room = store
             .grant(id, &file, end)
@@ -330,7 +331,8 @@ impl World<'_> {
 
     fn finish_removals(&mut self) -> Result<()> {
         while let Some(removal) = self.pending.first() {
-            let (store, Pending { scope, generation, .. }) = (self.store(), removal);
+            let store = self.store();
+            let Pending { scope, generation, .. } = removal;
             let applied =
                 if store.storage().covers(scope, *generation) { Ok(()) } else { store.remove(removal) };
             let opened = applied.and_then(|()| store.open_scope(scope, *generation));

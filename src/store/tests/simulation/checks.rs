@@ -349,7 +349,8 @@ impl World<'_> {
 
     /// Returns the states that the store may be in, given the operation's result and ignoring evictions.
     fn allowed_states(&self, outcome: &Outcome<'_>, seen: &Model) -> Vec<Model> {
-        let (before, mut after) = (self.model.clone(), outcome.after.clone());
+        let before = self.model.clone();
+        let mut after = outcome.after.clone();
         // A value that grows in place may outgrow its tenant's room for retentions.
         if let Op::Edit { path, .. } | Op::Truncate { path, .. } = outcome.op
             && let (Some(old), Some(now)) = (before.value(path), seen.value(path))
@@ -407,7 +408,8 @@ impl World<'_> {
                 "a tenant has the wrong limits: {name} has {limits:?}"
             );
         }
-        let (mut evicted, mut expired) = (0, 0);
+        let mut evicted = 0;
+        let mut expired = 0;
         for (path, entry) in expected.tree.iter().filter(|(path, _)| !seen.tree.contains_key(path)) {
             let limits = expected.limits_of(path.tenant);
             if *entry == Entry::Dir {
@@ -439,7 +441,8 @@ impl World<'_> {
                     !expected.value(path).is_some_and(Value::is_protected),
                     "a pinned or retained key is lost: {path:?}"
                 );
-                let (before, now) = (self.accounts[path.tenant].bytes, accounts[path.tenant].bytes);
+                let before = self.accounts[path.tenant].bytes;
+                let now = accounts[path.tenant].bytes;
                 let is_own_pressure = outcome.tenant == Some(path.tenant)
                     || limits.quota_bytes.is_some_and(|quota| before > quota);
                 let has_expiry = expected
@@ -514,14 +517,15 @@ impl World<'_> {
         let excuses =
             [(self.has_met_errors, "an earlier error"), (!self.pending.is_empty(), "a pending removal")];
         if !is_excused("nothing is left over between steps", &excuses) {
-            let (used, trash) = (store.usage(None).0, names_in(&store.path().join("data/.trash")));
+            let used = store.usage(None).0;
+            let trash = names_in(&store.path().join("data/.trash"));
             let of_tenants: u64 = accounts.values().map(|account| account.bytes).sum();
             require!(
                 !trash.is_empty() || used == of_tenants,
                 "the store counts what no tenant has: {used} and {of_tenants}"
             );
-            let (staged, writers) =
-                (names_in(&store.path().join("data/.staging")), self.writers.iter().flatten().count());
+            let staged = names_in(&store.path().join("data/.staging"));
+            let writers = self.writers.iter().flatten().count();
             let values = staged.iter().filter(|name| !name.starts_with("ready.")).count();
             require!(values <= writers, "staging is not emptied: {staged:?}");
             require!(store.index().lock().reserved_bytes == 0, "room stays reserved");

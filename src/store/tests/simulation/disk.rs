@@ -144,7 +144,8 @@ impl Disk {
         if fs::create_dir(&dir).is_ok() {
             self.inodes_taken.set(0);
         }
-        let (taken, free) = (self.inodes_taken.get(), self.space().available_inodes);
+        let taken = self.inodes_taken.get();
+        let free = self.space().available_inodes;
         let wanted = taken + free - count;
         (taken..wanted).for_each(|n| drop(File::create(dir.join(n.to_string())).unwrap()));
         (wanted..taken).for_each(|n| fs::remove_file(dir.join(n.to_string())).unwrap());

@@ -314,7 +314,8 @@ impl Generator {
             Op::Remove { .. } | Op::FinishRemovals | Op::Rename { .. } => self.pick(&[25, 60, 200]),
             _ => self.pick(&[8, 20, 30]),
         };
-        let (call, errno) = (self.random.below(calls), self.pick(&ERRNOS));
+        let call = self.random.below(calls);
+        let errno = self.pick(&ERRNOS);
         self.pick(&[
             Fault::Once { call, errno },
             Fault::Once { call, errno },

@@ -73,8 +73,8 @@ impl World<'_> {
         if outcome.evictions.for_room == 0 {
             return Ok(());
         }
-        let (accounts, reserve) =
-            (self.read_accounts(), self.model.limits_of(path.tenant).guaranteed_bytes());
+        let accounts = self.read_accounts();
+        let reserve = self.model.limits_of(path.tenant).guaranteed_bytes();
         let [before, now] = [&self.accounts, &accounts].map(|accounts| accounts[path.tenant].bytes);
         let from_reserve = before.min(reserve).saturating_sub(now);
         if let Err(e) = &outcome.result {

@@ -71,7 +71,8 @@ impl World<'_> {
     /// [`Op::Squeeze`], almost none.
     pub(super) fn adjust_room(&self) {
         let store = self.store();
-        let (stored, space) = (store.index().lock().charged(), store.disk().data().space().unwrap());
+        let stored = store.index().lock().charged();
+        let space = store.disk().data().space().unwrap();
         let free_for = |floor: u64| {
             if self.is_squeezed {
                 SQUEEZED_BYTES
@@ -163,7 +164,8 @@ impl World<'_> {
 
     /// Checks that a put succeeds if its value fits, and does not take the store further past the limit.
     fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
-        let (retained, own_retained) = (self.retained(None), self.retained(Some(path.tenant)));
+        let retained = self.retained(None);
+        let own_retained = self.retained(Some(path.tenant));
         let index = self.store().index().lock();
         let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
             return Ok(());
@@ -278,7 +280,8 @@ impl World<'_> {
             return Vec::new();
         }
         let keys = self.model.tree.keys().filter_map(|path| Some((path, node(self.store(), path).ok()?)));
-        let (keys, mut index) = (keys.collect::<Vec<_>>(), self.store().index().lock());
+        let keys = keys.collect::<Vec<_>>();
+        let mut index = self.store().index().lock();
         let Search::Found(next) = index.victim_of(None, None, &[]) else { return Vec::new() };
         let may_go = keys.into_iter().filter(|(_, id)| *id == next || index.order.is_young(id.slot()));
         may_go.map(|(path, _)| path.clone()).collect()

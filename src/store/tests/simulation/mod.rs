@@ -89,7 +89,8 @@ fn shorten(disk: &Disk, setup: Setup, mut failed: (Vec<Step>, String)) -> (Vec<S
     };
     let mut length = failed.0.len().div_ceil(2);
     while length > 0 {
-        let (before, mut end) = (failed.0.len(), failed.0.len().saturating_sub(1));
+        let before = failed.0.len();
+        let mut end = failed.0.len().saturating_sub(1);
         while end > 0 {
             let begin = end.saturating_sub(length);
             failed = replay([&failed.0[..begin], &failed.0[end..]].concat()).unwrap_or(failed);
@@ -122,12 +123,14 @@ fn simulate(disk: &Disk, group: Group, usual: RangeInclusive<u64>, draw: impl Fn
         (first, Some(_)) => first.unwrap_or_else(|| crate::os::Timespec::now().millis())..=u64::MAX,
         (None, None) => usual.clone(),
     };
-    let (begin, first) = (Instant::now(), *seeds.start());
+    let begin = Instant::now();
+    let first = *seeds.start();
     let mut count = 0;
     for seed in seeds.take_while(|_| duration.is_none_or(|most| begin.elapsed() < most)) {
         let (setup, mut generator) = draw(seed);
         if let Some(failed) = run(disk, setup, |world| generator.next(world)) {
-            let (steps, elapsed) = (failed.0.len(), begin.elapsed());
+            let steps = failed.0.len();
+            let elapsed = begin.elapsed();
             let (history, failure) = shorten(disk, setup, failed);
             let history: String = history.iter().map(|step| format!("  {step}\n")).collect();
             panic!(

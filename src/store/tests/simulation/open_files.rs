@@ -115,7 +115,8 @@ impl OpenFiles {
             let readable = &mut mount.lock().readable;
             !readable.contains(&id) || is_room_needed && readable.remove(&id)
         }));
-        let (mount, events) = (Arc::clone(&self.mount), store.events().subscribe());
+        let mount = Arc::clone(&self.mount);
+        let events = store.events().subscribe();
         std::thread::spawn(move || {
             for event in events {
                 if let Event::Emptied { known, .. } = &event {
@@ -143,7 +144,8 @@ impl OpenFiles {
     pub(super) fn outlive<'a>(&mut self, mut writers: impl Iterator<Item = &'a Writer>, disk: &Disk) {
         self.let_go_of_all();
         let Some(writer) = writers.find(|writer| self.can_read(writer)) else { return };
-        let (staging, file) = (disk.store().join("data/.staging"), writer.staged.file());
+        let staging = disk.store().join("data/.staging");
+        let file = writer.staged.file();
         let mut paths = std::fs::read_dir(&staging).unwrap().map(|entry| entry.unwrap().path());
         let is_marked = crate::os::xattr_list(&**file).is_ok_and(|names| !names.is_empty());
         let path = paths.find(|path| path.metadata().unwrap().ino() == file.metadata().unwrap().ino());

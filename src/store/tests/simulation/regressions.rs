@@ -159,7 +159,8 @@ fn a_full_btrfs_blocks_neither_a_start_nor_taking_values_out_of_buckets() {
 #[test]
 fn a_replaced_directory_is_counted_until_its_record_is_gone_and_never_returns() {
     // With so long a key, the directory's record needs a block, so it shows in the usage.
-    let (from, to) = (Path::top("a").join("d"), Path::top("a").join(&"u".repeat(150)));
+    let from = Path::top("a").join("d");
+    let to = Path::top("a").join(&"u".repeat(150));
     let ops = [
         Op::MakeDir(from.clone()),
         Op::MakeDir(to.clone()),
@@ -244,7 +245,8 @@ fn a_switch_to_never_evict_deletes_the_evicted_values_that_an_error_left_in_buck
     let limits = |bytes, evict| {
         Op::SetLimits("a", TenantLimits { quota_bytes: Some(bytes), evict, ..TenantLimits::default() })
     };
-    let (first, second) = (a(&"q".repeat(26)), a(&"p".repeat(30)));
+    let first = a(&"q".repeat(26));
+    let second = a(&"p".repeat(30));
     let steps = [
         put(&a("m/e"), 50_000),
         rename(a("m"), first.clone(), RenameHow::NoReplace),
@@ -358,7 +360,9 @@ fn a_grant_does_not_outlast_a_change_to_eviction_and_a_lower_quota() {
 fn a_copy_that_a_directory_rename_cannot_delete_is_counted_and_never_served() {
     // The record's attribute has no room for both the old and the new key, so the directory rename must copy the
     // record.
-    let (from, to, name) = (Path::top("a").join("d"), Path::top("a").join("e"), "y".repeat(2500));
+    let from = Path::top("a").join("d");
+    let to = Path::top("a").join("e");
+    let name = "y".repeat(2500);
     let moved = to.join(&name);
     for last in [Op::Unlink(moved.clone()), Op::Truncate { path: moved.clone(), length: 50 }, Op::Background]
     {

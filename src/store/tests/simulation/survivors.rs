@@ -36,7 +36,8 @@ pub(super) struct Survivor {
 impl Survivor {
     /// Whether this is a lent record that was removed, and that the store counts only once no removal has files left to delete.
     fn waits_for_trash(&self, store: &Store) -> bool {
-        let (handle, index) = (store.records().handle_of(&*self.file), store.index().lock());
+        let handle = store.records().handle_of(&*self.file);
+        let index = store.index().lock();
         let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
         self.holder == BORROWER && is_listed && index.has_undeleted()
     }
@@ -110,7 +111,8 @@ impl World<'_> {
         for survivor in &mut self.open_files.survivors {
             survivor.must_count &= !(may_lack_list && outcome.restarts);
         }
-        let (store, files) = (Arc::clone(self.store()), &mut self.open_files);
+        let store = Arc::clone(self.store());
+        let files = &mut self.open_files;
         require!(
             !std::mem::take(&mut files.expects_checkpoint)
                 || is_faulted

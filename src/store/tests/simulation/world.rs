@@ -185,7 +185,8 @@ impl<'a> World<'a> {
 
     /// Creates a directory with so many empty values that renaming it leaves some records for the keeper to move.
     fn write_large_directory(&mut self) {
-        let (dir, data) = (Path::top("a").join("d"), Data { tag: 0, length: 0 });
+        let dir = Path::top("a").join("d");
+        let data = Data { tag: 0, length: 0 };
         let put = |n: usize| Op::Put { path: dir.join(&n.to_string()), data, pinned: false };
         for op in
             std::iter::once(Op::MakeDir(dir.clone())).chain((0..limits::FOLLOWERS_AT_ONCE + 20).map(put))
@@ -221,8 +222,10 @@ impl<'a> World<'a> {
         self.prepare_disk(op);
         self.adjust_room();
         self.note_directories(op);
-        let (evictions_before, was_moving) = (self.evictions(), self.is_moving());
-        let (tenant, is_tight) = (self.tenant_of(op), self.is_tight(op));
+        let evictions_before = self.evictions();
+        let was_moving = self.is_moving();
+        let tenant = self.tenant_of(op);
+        let is_tight = self.is_tight(op);
         self.is_write_cut = false;
         let failures = self.store().disk_check().disk_status().failures;
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
@@ -230,7 +233,8 @@ impl<'a> World<'a> {
         if let Op::FailFile(path) = op {
             self.fail_file(path);
         }
-        let (next_victim, staged) = (self.next_victim(op), self.staged_under(op));
+        let next_victim = self.next_victim(op);
+        let staged = self.staged_under(op);
         let held_bytes = self.held_keys().map(|it| it.bytes).sum();
         let had_loans = self.has_loans();
         let doubted_bytes = self.doubted_bytes();
@@ -422,7 +426,8 @@ impl<'a> World<'a> {
     /// A tenant that never evicts and has reached its quota.
     pub(super) fn full_tenant(&self) -> Option<&'static str> {
         TENANTS.into_iter().find(|name| {
-            let (limits, top) = (self.model.limits_of(name), Path::top(name));
+            let limits = self.model.limits_of(name);
+            let top = Path::top(name);
             let used = self.accounts.get(name).map_or(0, |account| account.bytes);
             limits.evict == TenantEviction::Never
                 && self.model.is_dir(&top)
