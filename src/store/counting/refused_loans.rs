@@ -1,4 +1,4 @@
-//! Counts the reasons for which a daemon that lends has made the client library open values by their paths.
+//! Counts, by reason, how often the daemon refused to lend a record's descriptor, so that the client had to open its path.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ pub(crate) enum LoanRefusal {
 }
 
 impl LoanRefusal {
-    /// The reason, for people.
+    /// Describes the reason in words, for messages to users.
     pub(crate) fn describe(self) -> &'static str {
         match self {
             LoanRefusal::Private => {
@@ -46,7 +46,7 @@ impl RefusedLoans {
         }
     }
 
-    /// The reasons that have occurred.
+    /// The reasons for which at least one loan was refused.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = LoanRefusal> {
         let all = [
             (LoanRefusal::Private, self.private),

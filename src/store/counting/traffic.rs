@@ -38,12 +38,11 @@ impl AgeHistogram {
         AGE_BOUNDS.into_iter().map(|bound| bound as f64).chain([f64::INFINITY]).zip(self.counts)
     }
 
-    /// The sum of all ages, in seconds.
     pub(crate) fn sum_seconds(&self) -> f64 {
         self.sum.as_secs_f64()
     }
 
-    /// Returns `None` while the histogram is empty.
+    /// Returns the count, the mean and the maximum of the ages, or `None` while the histogram is empty.
     pub(crate) fn summary(&self) -> Option<AgeSummary> {
         let count = self.counts.iter().sum();
         Some(AgeSummary { count, mean: self.sum.as_secs().checked_div(count)?, max: self.max.as_secs() })
@@ -58,7 +57,7 @@ pub(crate) struct AgeSummary {
     max: u64,
 }
 
-/// One tenant's traffic, with the names that it has in the status.
+/// One tenant's traffic since the store was opened. The fields are named like the members of the status.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TenantTraffic {
     /// The lengths of the values opened for reading, added up for each hit.
@@ -69,7 +68,7 @@ pub(crate) struct TenantTraffic {
     pub(crate) evicted_unread_bytes: u64,
     /// The time from each evicted value's modification time to its eviction.
     pub(crate) eviction_age_seconds: AgeHistogram,
-    /// The retentions for which the tenant had no room. A batch of keys counts once.
+    /// How many retention requests were refused because the tenant had no room. A batch of keys counts once.
     pub(crate) refused_retentions: u64,
     pub(crate) refused_loans: RefusedLoans,
 }
@@ -111,7 +110,6 @@ impl Traffic {
         self.by_tenant_number.entry(tenant).or_default().refused_loans.count(why);
     }
 
-    /// Adds to the bytes that a tenant has written.
     pub(in crate::store) fn count_written(&mut self, tenant: u32, bytes: u64) {
         let traffic = self.by_tenant_number.entry(tenant).or_default();
         traffic.written_bytes = traffic.written_bytes.saturating_add(bytes);

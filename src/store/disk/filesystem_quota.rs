@@ -1,10 +1,10 @@
-//! What the store can find out about a quota of its filesystem. `space/filesystem_quota.rs` evicts for it.
+//! Detects a quota that the store's filesystem enforces. `space/filesystem_quota.rs` evicts when that quota is reached.
 
 use super::Disk;
 use crate::os;
 
 impl Disk {
-    /// Looks for a quota under which a passthrough write could fail unseen.
+    /// Checks for a filesystem quota that statfs does not show, under which a passthrough write could fail unnoticed.
     pub(in crate::store) fn look_for_hidden_quota(&self) {
         if !self.headroom.has_hidden_quota() && os::has_hidden_quota(&self.data) {
             log::info!(
@@ -14,8 +14,8 @@ impl Disk {
         }
     }
 
-    /// Returns whether all records count against the same quota. They do in a subvolume of btrfs, and under a
-    /// daemon that cannot give them to other users.
+    /// Returns whether all records count against the same filesystem quota. They do in a subvolume of btrfs, and under a
+    /// daemon that is not root, which cannot chown records to other users.
     pub(in crate::store) fn has_one_quota(&self) -> bool {
         self.has_subvolumes || self.daemon_uid() != 0
     }

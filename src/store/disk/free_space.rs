@@ -41,21 +41,20 @@ impl Disk {
         self.is_xfs || self.has_subvolumes
     }
 
-    /// Notes that a record of `bytes` was evicted.
     pub(in crate::store) fn note_evicted(&self, bytes: u64) {
         if self.frees_blocks_late() {
             self.late_space.note_evicted(bytes, Instant::now());
         }
     }
 
-    /// Notes that a value of `bytes` was written.
+    /// Notes that a value of `bytes` was written, because btrfs shows those bytes as free until it writes them back.
     pub(in crate::store) fn note_written(&self, bytes: u64) {
         if self.has_subvolumes {
             self.late_space.note_written(bytes);
         }
     }
 
-    /// The most evicted bytes that the free space may still lack.
+    /// An upper bound on the bytes that were evicted but that the filesystem does not show as free yet.
     pub(in crate::store) fn coming_bytes(&self) -> u64 {
         self.late_space.coming_bytes(Instant::now())
     }
@@ -77,7 +76,7 @@ impl Disk {
         }
     }
 
-    /// Pauses for evicted bytes that are still coming, unless `deadline` has passed. Returns whether it did.
+    /// Sleeps briefly if evicted bytes may not be freed yet, unless `deadline` has passed. Returns whether it slept.
     pub(in crate::store) fn pause_for_coming_bytes(&self, deadline: Instant) -> Result<bool> {
         if self.coming_bytes() == 0 || Instant::now() >= deadline {
             return Ok(false);
@@ -151,7 +150,7 @@ impl Disk {
         sample()
     }
 
-    /// [`Disk::space`] without a sync on a thread that must not wait. `None` if the disk cannot be measured.
+    /// Like [`Disk::space`], but skips the sync if this thread must not wait. `None` if the disk cannot be measured.
     pub(in crate::store) fn recent_space(&self) -> Option<FsSpace> {
         self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) }).ok()
     }

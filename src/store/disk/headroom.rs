@@ -4,7 +4,7 @@
 //! file as usual. The daemon only samples the free space, and the disk can fill up and be freed again between two
 //! samples. So a new value uses passthrough only if the disk has ample room when the value is created, and the
 //! value is discarded if any later sample finds the disk nearly full. All other values are written through the
-//! daemon, which sees the errors. Under a quota that the free space does not show, the room is never ample.
+//! daemon, which sees the errors. If the filesystem has a quota that statfs does not show, the room never counts as ample.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -1,8 +1,8 @@
 //! Whether the disk works, and which writes it may have lost.
 //!
-//! The disk counts as failed from a failed probe or sync of the filesystem until a later check passes. Meanwhile values
-//! are misses and puts are refused. An error of one file costs that value and triggers a check, no more: any program can
-//! cause one on a sound disk, by writing its file with O_DIRECT and through a map at once.
+//! The disk counts as failed from a failed probe or sync of the filesystem until a later check passes. Meanwhile values are
+//! misses and puts are refused. A write error of a single file only loses that value and triggers a check, because any
+//! program can cause such an error on a sound disk, by writing its file with O_DIRECT and through a memory map at once.
 //!
 //! Linux reports a writeback error once and marks the pages clean, so a later sync succeeds although data is missing.
 //! A failed sync therefore also starts a [`WriteLoss`], which lasts until the affected values are deleted.
@@ -21,7 +21,7 @@ use crate::os::{self, Timespec};
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
-/// The number of a value's node. Unlike an inode number, it does not pass to the next file.
+/// Identifies a value by its node's ID. Unlike an inode number, the ID is not reused for the next file.
 pub(in crate::store) type ValueId = u64;
 
 /// The writes that a writeback error may have affected: those since the horizon, to files created before `until`.
@@ -35,18 +35,18 @@ struct WriteLoss {
 #[derive(Debug, Clone)]
 pub(crate) struct DiskFailure {
     errno: i32,
-    /// What the kernel said. It names no key, so every tenant may see it.
+    /// The kernel's error message. It names no key, so every tenant may see it.
     pub(crate) cause: String,
     /// The time of the error, in milliseconds since 1970.
     pub(crate) since_ms: u64,
 }
 
-/// The drive that a store in memory stands in for. It may be sound, if the cause lies elsewhere.
+/// The drive that an in-memory stand-in replaces. The drive may be sound, if the store cannot serve for another reason.
 #[derive(Debug)]
 pub(crate) struct MissingDrive {
     /// Where the drive should be mounted.
     pub(crate) path: String,
-    /// Whether the store has served this mount, so that the stand-in has its tenants' epochs.
+    /// Whether the real store has served this mount before, so that the stand-in knows the epochs of the store's tenants.
     pub(crate) knows_epochs: bool,
     failure: Mutex<(StandInCause, DiskFailure)>,
 }
@@ -103,11 +103,11 @@ struct State {
 
 tables!(State { damaged });
 
-/// The state of the disk. The flags mirror `state`, so that a request on a sound disk takes no lock.
+/// Tracks whether the disk works. The atomic flags mirror `state`, so that a request on a sound disk takes no lock.
 #[derive(Default)]
 pub(in crate::store) struct Health {
     state: Mutex<State>,
-    /// Set if the store stands in for one that is being opened (`namespace/stand_in/`).
+    /// Set if this store is the stand-in for a store that is being opened (`store/stand_in/`).
     pub(in crate::store) opening: OnceLock<OpeningStore>,
     /// Set if the store stands in for a drive that cannot serve.
     pub(in crate::store) missing_drive: OnceLock<MissingDrive>,
@@ -126,7 +126,7 @@ impl Health {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
-    /// In the stand-in of a store that is being opened, notes that a key is about to be written, renamed or unlinked.
+    /// If this store stands in for one being opened, lists a key that is about to change in the file `superseded`.
     pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key))
     }
@@ -226,7 +226,7 @@ impl Health {
         self.state.lock().damaged.clone()
     }
 
-    /// Returns whether a file that was created at `born` existed during a write error that is not dealt with yet.
+    /// Returns whether a file created at `born` existed during a writeback error whose damaged values are not deleted yet.
     pub(super) fn has_loss_since(&self, born: Timespec) -> bool {
         self.state.lock().loss.as_ref().is_some_and(|loss| loss.until.is_none_or(|until| born < until))
     }
@@ -249,7 +249,7 @@ impl Health {
         })
     }
 
-    /// Ends the write loss once its values are deleted, unless there was an error after `known`.
+    /// Clears the writeback error once the values it may have damaged are deleted, unless an error came after `known`.
     pub(in crate::store) fn end_loss(&self, known: ErrorCount) {
         self.update(|state| {
             if state.errors == known {

@@ -13,12 +13,12 @@
 //! So if the horizon advances past the creation time of a file that is still being written, that file is synced
 //! when it is published.
 //!
-//! A sync never moves the horizon back. If the clock was set back, the horizon is ahead of it, and so every put is synced
-//! by itself. That ends when `disk_check/clock_step.rs` has flagged the values that only such a horizon covers.
+//! A sync never moves the horizon back. If the clock was set back, the horizon is ahead of the clock, and so every put is
+//! synced individually. That ends once `disk_check/clock_step.rs` has flagged as synced the values created "in the future".
 //!
-//! A writeback error can damage the same values, and also those edited since the horizon. So after one the horizon
-//! stays where it is until they are deleted, and its attribute tells the next start to delete them if this daemon
-//! does not get that far.
+//! A writeback error can damage the same values as a power loss, and also those edited since the horizon. So after such an
+//! error the horizon stays where it is until those values are deleted. The horizon's attribute tells the next start to
+//! delete them, in case this daemon ends first.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use crate::sync::Mutex;
 /// The attribute of the data directory that holds the horizon (seconds and nanoseconds), followed by an id that
 /// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
 const XATTR: &str = "user.fencefs.horizon";
-/// Stands in place of that id after a writeback error. Older versions take it for a power loss.
+/// Replaces the page cache's id in [`XATTR`] after a writeback error. Older versions take it for a power loss.
 const WRITE_ERROR: &str = "write-error";
 /// A horizon in the infinite future, which covers all values. Used by a store that syncs every value before
 /// publishing it.
@@ -70,8 +70,8 @@ pub(crate) struct Horizon {
     moved: Mutex<u64>,
     /// The number of syncs that have begun.
     begun: AtomicU64,
-    /// The data directory, opened for these syncs alone. The kernel reports a writeback error once to each open file,
-    /// so no other sync of the filesystem can take the error away.
+    /// The data directory, opened for these syncs alone. The kernel reports a writeback error once to each open file, so
+    /// with a descriptor of its own, no other sync of the filesystem can consume the error first.
     synced_dir: Dir,
     disk: Arc<Disk>,
 }
@@ -114,8 +114,8 @@ impl Horizon {
         }
         let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITE_ERROR);
         let synced_dir = data.open_dir(".")?;
-        // A new descriptor gets a writeback error that nobody has seen yet. This start deletes what that may have damaged,
-        // so take it now, before it can be blamed on new values.
+        // A new descriptor reports a writeback error that nobody has seen yet. This start deletes the values that the error
+        // may have damaged, so consume the error now, before it can be blamed on new values.
         if follows_write_error && let Err(e) = synced_dir.sync_filesystem() {
             log::debug!("a writeback error from before this start: {e}");
         }
@@ -165,13 +165,11 @@ impl Horizon {
         self.times.lock().noted.is_some_and(|at| time < at)
     }
 
-    /// The number of syncs that have begun.
     #[cfg(test)]
     pub(in crate::store) fn syncs_begun(&self) -> u64 {
         self.begun.load(Ordering::SeqCst)
     }
 
-    /// The number of the last sync that succeeded.
     #[cfg(test)]
     pub(in crate::store) fn last_sync(&self) -> u64 {
         *self.moved.lock()
@@ -199,8 +197,8 @@ impl Horizon {
         Ok(made >= from && !is_marked_synced(file)?)
     }
 
-    /// Returns whether a writeback error before this start may have damaged a value. A checksum cannot clear the value,
-    /// since the page cache may still hold the bytes that the disk lacks.
+    /// Returns whether a writeback error before this start may have damaged a value. A matching checksum does not prove the
+    /// value intact, since the page cache may still hold the bytes that the disk lacks.
     pub(in crate::store) fn was_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
         let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
         // The last daemon may have died before it learned of the error.
@@ -222,7 +220,7 @@ impl Horizon {
         self.is_known_lost(value, file, attr)
     }
 
-    /// Like [`Horizon::is_lost`], from the errors that were reported so far. Makes no system call on a sound disk.
+    /// Like [`Horizon::is_lost`], but considers only the errors reported so far. Makes no system call on a sound disk.
     pub(in crate::store) fn is_known_lost(&self, value: ValueId, file: &File, attr: &Attr) -> Result<bool> {
         let health = self.disk.health();
         if health.is_damaged(value) {
@@ -255,7 +253,7 @@ impl Horizon {
         })
     }
 
-    /// Returns whether a completely written value must be synced before it is published. Fails if the disk has.
+    /// Returns whether a completely written value must be synced before its publication. Fails on a failed disk.
     pub(in crate::store) fn syncs(&self, file: &File) -> Result<bool> {
         self.syncs_born(os::born(file)?)
     }
@@ -300,8 +298,8 @@ impl Horizon {
         self.times.lock().noted.is_some_and(|at| at != ALL && at.sec > soon)
     }
 
-    /// Moves a horizon that is ahead of the clock back to the present. In between two syncs, `flag` must flag the covered
-    /// values that were created after the time that it is given.
+    /// Moves a horizon that is ahead of the clock back to the present. Between two syncs it calls `flag` with the present
+    /// time. `flag` must mark as synced the values that were created after that time and before the old horizon.
     pub(in crate::store) fn move_back(&self, flag: impl FnOnce(Timespec) -> Result<()>) -> Result<()> {
         self.sync_names()?;
         let covered = self.times.lock().next;
@@ -314,7 +312,7 @@ impl Horizon {
         self.sync_up_to(&mut self.moved.lock(), self.present())
     }
 
-    /// The time by the clock, or a later one that covers every value published since the last [`Horizon::move_back`].
+    /// The clock's time, or a later time if that is needed to cover all values published since [`Horizon::move_back`].
     fn present(&self) -> Timespec {
         let newest = *self.newest.lock();
         let now = Timespec::now();
@@ -332,7 +330,7 @@ impl Horizon {
         self.behind.store(false, Ordering::Relaxed);
         // Set `next`, the coming horizon, before syncing. It will also cover files that are still open and get more data after
         // this sync, so a publication syncs any file created before `next` by itself.
-        // A horizon that moves back counts until the new one is stored.
+        // If the horizon is moving back, the old and later time stays in force until the new one is stored.
         let mut times = self.times.lock();
         times.next = times.next.max(next);
         drop(times);
@@ -363,7 +361,7 @@ impl Horizon {
         self.disk.health().recover(known, now)
     }
 
-    /// The caller holds `moved`.
+    /// Syncs the filesystem. On an error, marks the disk as failed and tells the next start. The caller holds `moved`.
     fn sync_filesystem(&self) -> Result<()> {
         self.synced_dir.sync_filesystem().inspect_err(|e| {
             self.disk.health().fail_with_loss(e);

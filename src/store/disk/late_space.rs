@@ -1,7 +1,7 @@
-//! Follows the space of evicted values that the filesystem frees late.
+//! Tracks the space of evicted values on filesystems that free the blocks of a deleted file only after a delay.
 //!
-//! btrfs frees it only with its next transaction, up to half a minute later. Until then the disk seems as full as
-//! before, and eviction by free space would evict everything. XFS frees it in the background, within moments.
+//! btrfs frees them only with its next transaction, up to half a minute later. Until then the disk seems as full as before,
+//! and eviction by free space would evict everything. XFS frees them in the background, within moments.
 //!
 //! btrfs also shows written bytes as free until it writes them back.
 
@@ -12,7 +12,7 @@ use crate::config::limits;
 use crate::error::Result;
 use crate::sync::Mutex;
 
-/// An evicted value's space counts as coming for this time at least, and for twice as long at most.
+/// After an eviction, the value's space counts as about to be freed for at least this time, and at most twice as long.
 const COMING_FOR: Duration = Duration::from_millis(500);
 
 /// The bytes that were evicted in one period of [`COMING_FOR`].
@@ -45,7 +45,7 @@ impl LateSpace {
         self.request_sync();
     }
 
-    /// The most written bytes that the free space may still include.
+    /// An upper bound on the bytes that were written but that the filesystem still shows as free.
     pub(super) fn hidden_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }

@@ -176,7 +176,6 @@ impl Disk {
         &self.health
     }
 
-    /// Waits for the thread that reads shards ahead.
     pub(super) fn join_read_ahead(&self) {
         self.read_ahead.join();
     }

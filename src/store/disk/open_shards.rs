@@ -70,7 +70,7 @@ impl OpenShards {
         Ok(None)
     }
 
-    /// Returns the cached shard directory, without a system call. If it has been deleted, it is empty and takes no new name.
+    /// Returns the cached shard directory without a system call. If it was deleted, no file can be created in it.
     pub(in crate::store) fn get_unchecked(&self, id: ShardId) -> Option<Arc<Dir>> {
         self.0.lock().as_ref().and_then(|kept| kept.dirs.get(&id).cloned())
     }

@@ -1,5 +1,5 @@
-//! Empty files in staging that are made while a client copies its value, so that the next temporary file's create need not wait
-//! for the disk's filesystem.
+//! *Ready files* are empty files that the daemon creates in staging in advance, while a client writes its value. The create
+//! of the next temporary file then need not wait for the store's filesystem.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use super::Disk;
 use crate::os::Timespec;
 
-/// One for each of several writers.
+/// The most ready files that exist at once: enough for several concurrent writers.
 const MOST_READY: usize = 8;
-/// After this time without a create the files are deleted.
+/// The ready files are deleted once no client has created a temporary file for this long.
 const KEPT_FOR: Duration = Duration::from_millis(500);
 
-/// An empty file in staging.
+/// An empty file that was created in staging in advance, for a client's next temporary file.
 pub(in crate::store) struct ReadyFile {
     pub(in crate::store) name: String,
     pub(in crate::store) file: File,
@@ -22,18 +22,18 @@ pub(in crate::store) struct ReadyFile {
 
 #[derive(Default)]
 pub(super) struct ReadyFiles {
-    /// The mode of the last temporary file, and when it was created.
+    /// The mode of the last temporary file that a client created, and the time of that create.
     wanted: Option<(u32, Instant)>,
-    /// How many more files may be made: one for each create.
+    /// How many more ready files may be made. Each create by a client allows one more.
     to_make: usize,
-    /// Oldest first.
+    /// The files that wait to be used, oldest first.
     files: std::collections::VecDeque<ReadyFile>,
 }
 
 tables!(ReadyFiles { files });
 
 impl Disk {
-    /// Takes a ready file of this mode, unless `is_outdated` refuses the time at which it was made. Later files get this mode.
+    /// Takes the oldest ready file, unless it has another mode or `is_outdated`. Later ready files get this mode.
     pub(in crate::store) fn take_ready_file(
         &self,
         mode: u32,

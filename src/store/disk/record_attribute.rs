@@ -8,7 +8,6 @@ use crate::format::record::{self, Record};
 use crate::os::{self, XattrMode};
 
 impl Disk {
-    /// Writes a record's metadata.
     pub(in crate::store) fn write_record(&self, file: &File, rec: &Record) -> Result<()> {
         self.write_attribute(file, record::XATTR, &rec.encode()?, XattrMode::Set)
     }

@@ -15,7 +15,7 @@ use crate::sync::Mutex;
 
 /// The size of the spare file: several times the most that XFS reserves for one operation (creating a file).
 const SPARE_BYTES: u64 = 2 << 20;
-/// Its size on ext4, which is enough for the directory of a full quarantine.
+/// The size of the spare file on ext4, which is enough for the directory of a full quarantine.
 const QUARANTINE_BYTES: u64 = 128 << 10;
 
 /// The spare blocks of one store.

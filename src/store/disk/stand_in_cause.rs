@@ -1,4 +1,4 @@
-//! Why a stand-in serves. The cause chooses the status, the metric, the alert and the cure.
+//! Why a stand-in serves instead of the store. The cause decides the status, the metric, the alert and the advice.
 
 use std::path::Path;
 
@@ -25,7 +25,7 @@ impl StandInCause {
     pub(crate) const ALL: [Self; 5] =
         [Self::Opening, Self::Drive, Self::Store, Self::Coordinator, Self::Daemon];
 
-    /// The cause for a store that did not open with this error.
+    /// Classifies the error with which a store failed to open.
     pub(crate) fn of_error(error: &Error) -> Self {
         match error.kind() {
             _ if error.is_of_coordinator() => Self::Coordinator,

@@ -1,6 +1,6 @@
 //! The file `superseded`, in which a stand-in lists the keys that it has written or unlinked.
 //!
-//! The file lies in the real store, so that whichever daemon opens that next drops the older values.
+//! The file lies in the real store, so that the next daemon to open that store deletes its older values of those keys.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
@@ -17,7 +17,7 @@ use crate::ledger::Applied;
 use crate::os::{self, Dir};
 use crate::percent::{decode, encode};
 
-/// The most keys that are listed for one tenant. Clients wait while their values are dropped.
+/// The most keys that are listed for one tenant. The limit exists because clients wait while the old values are deleted.
 const MOST_KEYS: usize = 4096;
 
 pub(in crate::store) type KeysByTenant = BTreeMap<Tenant, HashSet<Key>>;
@@ -26,11 +26,11 @@ pub(in crate::store) type KeysByTenant = BTreeMap<Tenant, HashSet<Key>>;
 #[derive(Debug)]
 pub(in crate::store) struct OpeningStore {
     pub(in crate::store) path: PathBuf,
-    /// What the paths of its records depend on. `None` for a store that was still being created.
+    /// The store's sharding and applied removals, which determine its records' paths. `None` if it was still being created.
     pub(in crate::store) layout: Option<(Shards, Applied)>,
     /// The store also serves a Mooncake directory, whose values have no records.
     pub(in crate::store) has_attached: bool,
-    /// Held while the stand-in makes one of the store's directories.
+    /// Held while the stand-in creates its own copy of one of the store's directories.
     pub(in crate::store) learning: Mutex<()>,
     listed: Mutex<KeysByTenant>,
 }
@@ -51,7 +51,7 @@ impl OpeningStore {
         self.listed.lock().get(tenant).is_some_and(|keys| keys.contains(key))
     }
 
-    /// Lists a key durably.
+    /// Durably appends a key to the file `superseded`. Fails if the tenant already has [`MOST_KEYS`] other keys listed.
     pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         match self.listed.lock().get(tenant) {
             Some(keys) if keys.contains(key) => return Ok(()),
@@ -78,8 +78,8 @@ impl OpeningStore {
     }
 }
 
-/// An entry has a mark at both ends, so one that was cut off neither names another key nor spoils the next entry.
-/// Version 0.6 reads the 0 as the writer's user ID.
+/// Formats a line of the file. It starts with a newline and ends with `;`, so a truncated entry neither names another key
+/// nor spoils the next entry. Version 0.6 reads the 0 as the writer's user ID.
 fn entry(tenant: &Tenant, key: &Key) -> String {
     format!("\n{tenant}/{} 0;", encode(key.as_bytes()))
 }
@@ -90,7 +90,7 @@ fn parse_entry(line: &str) -> Option<(Tenant, Key)> {
     Some((Tenant::new(tenant.as_bytes()).ok()?, Key::new(decode(key.as_bytes())?).ok()?))
 }
 
-/// The keys in the file's content.
+/// Parses the content of the file `superseded`, and skips damaged entries.
 pub(in crate::store) fn keys(content: &[u8]) -> KeysByTenant {
     let mut keys = KeysByTenant::new();
     for (tenant, key) in String::from_utf8_lossy(content).split(['\n', '\0']).filter_map(parse_entry) {

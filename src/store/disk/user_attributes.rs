@@ -1,4 +1,4 @@
-//! The extended attributes that a value keeps when it gets another file.
+//! Copies a value's extended attributes when its record is replaced by another file.
 
 use std::fs::File;
 
@@ -37,5 +37,5 @@ pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
     }
 }
 
-/// The attribute of a staged file that a descriptor can read. It tells the next daemon not to truncate the file, and holds a [`Label`].
+/// Marks a staged file that a client has open for reading, so that the next daemon does not truncate it. Holds a `Label`.
 pub(in crate::store) const READABLE_XATTR: &str = "user.fencefs.readable";

@@ -214,7 +214,7 @@ impl Evidence {
         is_due
     }
 
-    /// Notes that the shards have not been verified since the start.
+    /// Makes a verification due, because the shards have not been compared with the evidence since the daemon started.
     pub(in crate::store) fn mark_unverified(&self) {
         self.known.lock().changes = usize::MAX;
     }

@@ -27,7 +27,7 @@ pub(in crate::store) struct Plan {
     moves: Vec<(Move, Followers)>,
     /// How many records the rename gives a longer key. Each may need one more block.
     lengthened: u64,
-    /// The surplus records that the current move will overwrite, each by the digest of the key whose record replaces it.
+    /// The obsolete records that the current move will overwrite, by the digest of the key whose record replaces each.
     surplus: BTreeMap<Digest, Surplus>,
 }
 
@@ -188,7 +188,7 @@ impl Relocation {
         self.0.lock().as_ref()?.surplus.get(&digest).cloned()
     }
 
-    /// Whether any key has a surplus record.
+    /// Whether an obsolete record lies anywhere that the directory rename has yet to move another record to.
     pub(in crate::store) fn has_surplus(&self) -> bool {
         self.0.lock().as_ref().is_some_and(|plan| !plan.surplus.is_empty())
     }

@@ -9,7 +9,7 @@
 
 use crate::tables::{ChunkedQueue, SplitMap};
 
-/// The most ghosts that one eviction drops. A removal can lower their limit by millions at once.
+/// The most ghosts that one eviction drops. A removal of many keys can put millions of ghosts over their limit at once.
 const DROPPED_AT_ONCE: usize = 1024;
 /// The most times that one fingerprint can be in the ring, since its count is stored in three bits.
 const MAX_OCCURRENCES: u8 = 7;

@@ -34,7 +34,6 @@ impl Default for List {
 }
 
 impl List {
-    /// The list's coldest slot.
     pub(super) fn coldest(&self) -> Option<Slot> {
         Some(self.cold).filter(|s| *s != NIL)
     }
@@ -49,7 +48,7 @@ pub(super) enum Position {
     ColderThan(Slot),
 }
 
-/// Packed, because every key has one.
+/// A slot's links to its two neighbours, and the policy's data for the slot. Packed, because every key has one.
 #[derive(Clone, Copy)]
 #[repr(C, packed(2))]
 struct Entry<T: Copy> {
@@ -64,12 +63,12 @@ impl<T: Copy + Default> Default for Entry<T> {
     }
 }
 
-/// How far a walk over an eviction order has come. The order may change between the walk's steps.
+/// The position of a walk that lists an eviction order in steps. The order may change between the steps.
 #[derive(Debug, Default)]
 pub struct Walk {
-    /// The lowest number of a list that the walk has not begun.
+    /// The walk continues with the first list that has this number or a higher one, once it has finished the current list.
     next_list: u32,
-    /// The next slot in the current list. The lists advance it if that slot leaves its place.
+    /// The next slot to visit in the current list. `Links::unlink` advances the cursor if that slot leaves its place.
     cursor: Option<Arc<AtomicU32>>,
 }
 

@@ -139,7 +139,7 @@ pub trait Policy: Send {
     /// keep the key in its place. Unknown slots are ignored.
     fn touch(&mut self, slot: Slot, after: Option<Slot>);
 
-    /// Adds the rows of its tables to `sizes`, for a test.
+    /// Adds the number of rows in each of the policy's tables to `sizes`, for the test that no table keeps growing.
     #[cfg(feature = "failpoints")]
     fn count_tables(&self, _name: &str, _sizes: &mut census::Sizes) {}
 
@@ -192,7 +192,7 @@ pub trait Policy: Send {
         true
     }
 
-    /// Announces slot numbers below `slots`. The built-in policies grow in small steps, and ignore it.
+    /// Tells the policy to expect slot numbers below `slots`. The built-in policies grow in small steps, and ignore this.
     fn reserve(&mut self, _slots: usize) {}
 
     /// The number of slots in the order.

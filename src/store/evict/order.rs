@@ -26,7 +26,7 @@ pub struct Order {
 
 tables!(Order { policy, protected, young, runs });
 
-/// How far a walk over the whole order has come ([`Order::walk`]).
+/// The position of a walk that lists the whole eviction order in steps ([`Order::walk`]).
 #[derive(Debug, Default)]
 pub(in crate::store) struct OrderWalk {
     protected: Walk,
@@ -134,7 +134,7 @@ impl Order {
         }
     }
 
-    /// Makes a temporary file young until its rename. Call it right after the key was finished or restored.
+    /// Has a temporary file evicted last until its rename. Call it right after the file was published or restored.
     pub(in crate::store) fn await_rename(&mut self, slot: Slot, tenant: u32) {
         if self.policy.gives() {
             let after = self.young.predecessor(slot);
@@ -178,7 +178,7 @@ impl Order {
         self.grow_up_some(scope, keys, usize::MAX, is_linked);
     }
 
-    /// Like [`Order::grow_up`], for at most `most` keys. Returns whether those were all.
+    /// Like [`Order::grow_up`], but ends the youth of at most `most` keys. Returns `false` if more keys may be due.
     pub(in crate::store) fn grow_up_some(
         &mut self,
         scope: SearchScope,
@@ -217,7 +217,7 @@ impl Order {
         }
     }
 
-    /// The young keys of a scope, in the order of their eviction.
+    /// The young (recently closed) keys of a scope, in the order of their eviction.
     pub fn young_of(&self, scope: SearchScope) -> impl Iterator<Item = Slot> + '_ {
         self.young.in_scope(scope)
     }
@@ -291,7 +291,7 @@ impl Order {
         self.return_to_policy(slot);
     }
 
-    /// Records that a key of a tenant was unpinned, or that its fence has opened, so that searches for a victim stop skipping it.
+    /// Records that a tenant's key was unpinned or its fence has opened, so that victim searches stop skipping its keys.
     pub fn unpinned(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
         self.policy.forget_passed(None);
@@ -315,7 +315,6 @@ impl Order {
         true
     }
 
-    /// Whether a slot is in the order.
     pub(in crate::store) fn contains(&self, slot: Slot) -> bool {
         self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_held(slot)
     }
@@ -359,7 +358,7 @@ impl Order {
         })
     }
 
-    /// Announces slot numbers below `slots` to the policy.
+    /// Tells the policy to expect slot numbers below `slots`, so that it may allocate room for them.
     pub fn reserve(&mut self, slots: usize) {
         self.policy.reserve(slots);
     }

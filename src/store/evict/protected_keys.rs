@@ -49,7 +49,7 @@ impl ProtectedKeys {
         slots.filter_map(|slot| Some((slot, self.links.get(slot)?.1))).collect()
     }
 
-    /// Lists the same keys in steps, like [`super::Policy::walk`].
+    /// Lists the keys of [`ProtectedKeys::all`] in steps, like [`super::Policy::walk`].
     pub(super) fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
         let queue_from = |tenant| self.queues.range(tenant..).next().map(|(tenant, queue)| (*tenant, queue));
         self.links.walk(walk, queue_from, most, |slot, (_, heat)| found.push((slot, heat)))

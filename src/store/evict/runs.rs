@@ -48,7 +48,7 @@ pub struct Use {
     pub at: Instant,
 }
 
-/// The tenant of a key that is used.
+/// The tenant of a key that is being used: the tenant's number and size.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Tenant {
     pub(in crate::store) number: u32,
@@ -56,7 +56,7 @@ pub(in crate::store) struct Tenant {
     pub(in crate::store) keys: usize,
 }
 
-/// One use of a key, as a run sees it.
+/// One use of a key, with the facts that decide which run the use belongs to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Access {
     pub(super) by: Use,

@@ -134,7 +134,7 @@ fn ghosts_are_twice_as_many_as_keys() {
             policy.evicted(slot - 3, key(slot - 3));
             put(&mut *policy, slot);
         }
-        // 0 to 6 were evicted, each with a frequency of 2; 0 is forgotten.
+        // Keys 0 to 6 were evicted, each with a frequency of 2. Only six evictions are remembered, so key 0 is forgotten.
         for (gone, expected) in [(0, 1), (1, 3), (6, 3)] {
             policy.insert(20 + gone, plain(gone));
             let heat = policy.order_later()().into_iter().find(|(s, _)| *s == 20 + gone).unwrap().1;

@@ -2,11 +2,11 @@
 //! key can go.
 //!
 //! A key stops being young when it is renamed, or after [`limits::YOUNG`]. A temporary file is known to await a rename, so
-//! it stays young for [`limits::RENAME_AWAITED`], and comes after all other young keys. A start knows it by its name, and
-//! makes it young again. If more than half of all keys are young, the first ones stop early.
+//! it stays young for [`limits::RENAME_AWAITED`], and comes after all other young keys. A start recognises such a file by
+//! its name, and makes it young again. If more than half of all keys are young, those first in line stop being young early.
 //!
-//! The policy orders young keys like any others. When a search for a victim meets one, the key is
-//! *held*: taken out of the policy until it is used or stops being young, so that later searches need not step over it.
+//! The policy orders young keys like any others. When a search for a victim meets one, the key is *parked*: taken out of
+//! the policy until it is used or stops being young, so that later searches need not step over it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,8 +33,9 @@ impl Youth {
         }
     }
 
-    /// How many of `keys` may be young before one of this kind stops early. A large temporary file may have evicted
-    /// nearly all other keys, and still awaits its rename.
+    /// How many of a scope's `keys` may be young. Above that number, a key of this kind stops being young early. A few
+    /// temporary files may always be young: a large one may have evicted nearly all other keys, and still awaits its
+    /// rename.
     fn most_among(self, keys: u64) -> u64 {
         match self {
             Youth::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
@@ -60,7 +61,7 @@ struct Entry {
     held: Option<(Heat, u64)>,
 }
 
-/// The young keys. INVARIANT: each is once in `all` and once in its tenant's queue, under its position.
+/// The recently closed keys. INVARIANT: each is once in `all` and once in its tenant's queue, under its position.
 #[derive(Debug, Default)]
 pub(super) struct YoungKeys {
     entries: SplitMap<Slot, Entry>,
@@ -73,7 +74,6 @@ pub(super) struct YoungKeys {
 tables!(YoungKeys { entries, all, by_tenant });
 
 impl YoungKeys {
-    /// Makes a key young from `now` on.
     pub(super) fn insert(
         &mut self,
         slot: Slot,

@@ -45,7 +45,7 @@ impl Index {
         (&mut self.order, move |id| may_lead(nodes, tenant, id))
     }
 
-    /// A node's tenant, as the eviction order needs it.
+    /// The number and the key count of a node's tenant, for the eviction order.
     fn order_tenant(&self, id: NodeId) -> Tenant {
         let number = self.at(id.slot()).tenant;
         Tenant { number, keys: self.tenants.get(number as usize).map_or(0, |t| t.usage.keys as usize) }
@@ -102,7 +102,7 @@ impl Index {
             }
             self.newest = Some(id);
             self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
-            // Age more young keys than a close adds, so that they do not pile up in a store that evicts nothing yet.
+            // Let up to two keys stop being young at each close, so that they do not pile up while nothing is evicted.
             let nodes = &self.nodes;
             self.order.grow_up_some(None, u64::MAX, 2, |tenant, id| may_lead(nodes, tenant, id));
         }

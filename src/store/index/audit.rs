@@ -1,8 +1,8 @@
-//! The table of nodes, and the audit that sums them up while they change.
+//! The table of nodes, and the *audit*, which recomputes the index's totals from the nodes while they keep changing.
 //!
 //! An audit visits the slots in batches. If a node that it has counted is about to change, the table takes the node out of
-//! the sums, and the next batch counts it again. So the final sums are those of the moment of the last batch, and owe
-//! nothing to the accounting that they are compared with.
+//! the sums, and the next batch counts it again. So the final sums are exact as of the last batch, and are independent of
+//! the running totals that they are compared with.
 
 use std::hint::black_box;
 use std::iter::successors;
@@ -29,12 +29,12 @@ pub(in crate::store) struct Sums {
     pub(super) tenants: HashMap<u32, Sum>,
     /// The values in the attached directory.
     pub(super) served: Usage,
-    /// The nodes that belong in the table of names.
+    /// The number of nodes that should be in the index's table of names.
     pub(super) named: u64,
-    /// The nodes below tenants, and the entries that directories have for them.
+    /// The number of nodes below tenants' directories. It must equal `listed`, the number of entries in all directories.
     pub(super) in_directories: u64,
     pub(super) listed: u64,
-    /// The directories below tenants, and how many their parents have counted.
+    /// The number of directories below tenants. It must equal `subdirectories`, the sum of the `subdirs` counts.
     pub(super) directories: u64,
     pub(super) subdirectories: u64,
     pub(super) empty_directories: u64,
@@ -84,7 +84,7 @@ struct Audit {
     sums: Sums,
     /// The slots that were visited.
     visited: Range<usize>,
-    /// Those of them that are not in `sums`, because they have changed since the last batch.
+    /// The visited slots that are not in `sums`, because they have changed since the last batch.
     changed: HashSet<usize>,
 }
 
@@ -111,18 +111,18 @@ impl Nodes {
         self.slots.push(node);
     }
 
-    /// Not during an audit.
+    /// Adds nodes in the next slots. Must not be called during an audit.
     pub(super) fn append(&mut self, nodes: Vec<Node>) {
         self.slots.append(nodes);
     }
 
-    /// Not during an audit.
+    /// Drops the node in the last slot. Must not be called during an audit.
     pub(super) fn pop(&mut self) {
         self.slots.pop();
     }
 
-    /// Brings nodes and their names into the processor's cache. These reads overlap, whereas those of work on one node after
-    /// another would each wait for the memory.
+    /// Prefetches nodes and their names into the processor's cache. The cache misses of these loops overlap, whereas work
+    /// on one node after another would wait for each miss in turn.
     pub(in crate::store) fn fetch(&self, slots: impl Iterator<Item = Slot> + Clone) {
         let nodes = slots.filter_map(|slot| self.get(slot as usize));
         let fields = |node: &Node| node.blocks ^ node.name.len() as u64 ^ u64::from(node.pinned);
@@ -157,7 +157,7 @@ impl Nodes {
         }
     }
 
-    /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if they were the last.
+    /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if the audit is complete.
     pub(in crate::store) fn audit(&mut self, most: usize) -> (Range<Slot>, Option<Sums>) {
         let first = ROOT_SLOT as usize + 1;
         let begin =

@@ -9,7 +9,7 @@ use crate::store::evict::{Heat, OrderWalk, Slot};
 use crate::tables::Sparse;
 
 impl Checked {
-    /// Calls `batch` under the lock whenever more items are needed, until it returns that it has added the last ones.
+    /// Yields the items that `batch` adds. Calls it under the lock whenever more are needed, until it returns true.
     fn in_batches<T>(
         &self,
         mut batch: impl FnMut(&mut Guard<'_>, &mut Vec<T>) -> bool,
@@ -60,14 +60,14 @@ impl Checked {
         })
     }
 
-    /// The directories in `dir`. One that is made meanwhile may be missing.
+    /// The subdirectories of `dir`. A subdirectory that is created during the call may be missing from the result.
     pub(in crate::store) fn subdirectories(&self, dir: NodeId) -> Vec<NodeId> {
         let count = self.lock().dir(dir).map_or(0, |dir| dir.subdirs as usize);
         self.entries_where(dir, |node| node.dir.is_some()).take(count).collect()
     }
 
-    /// What `describe` says of each key, in the order of eviction. A key that is used meanwhile may be left out, but none
-    /// is repeated.
+    /// Yields the result of `describe` for each key, in the order of eviction. A key that is used during the walk may be
+    /// left out, but no key is repeated.
     pub(in crate::store) fn coldest_first<T>(
         &self,
         describe: impl Fn(&Index, NodeId, Heat) -> Option<T>,

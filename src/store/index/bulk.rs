@@ -1,7 +1,7 @@
 //! Adds many nodes to an index that has only its tenants, on several threads.
 //!
-//! Linking nodes one by one would visit the table of names and a directory at a random place for each. Here threads make
-//! groups of nodes, which are appended as they are. The table and the listings are built at the end, side by side.
+//! Linking nodes one by one would cost random accesses to the table of names and to a directory for each node. Here threads
+//! build groups of nodes, which are appended whole. The table and the listings are built at the end, in parallel.
 
 use std::hash::BuildHasher;
 
@@ -18,17 +18,17 @@ use crate::store::evict::{Heat, Slot};
 use crate::store::threads::pipeline;
 use crate::tables::{Chunked, Share, SplitTable};
 
-/// The names after which a thread reports its progress.
+/// A thread reports its progress each time it has gone through this many names.
 const REPORTED_AT_ONCE: usize = 1 << 16;
 
-/// A directory of the load, to which further nodes may be added.
+/// A directory to which a bulk load adds nodes, and the directory's tenant.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Parent {
     pub(in crate::store) node: NodeId,
     pub(in crate::store) tenant: u32,
 }
 
-/// A node as it was saved.
+/// The saved fields from which a bulk load builds one node.
 pub(in crate::store) struct SavedNode<'a> {
     pub(in crate::store) name: &'a [u8],
     pub(in crate::store) kind: RecordKind,
@@ -49,7 +49,7 @@ struct Position {
     entry: Slot,
 }
 
-/// What one tenant's new nodes add up to.
+/// The totals of the nodes that a bulk load adds for one tenant.
 #[derive(Default, Clone, Copy)]
 struct Totals {
     nodes: u32,
@@ -59,7 +59,7 @@ struct Totals {
 }
 
 impl Totals {
-    /// Saturates, since the nodes may come from a damaged file. Such totals match no expected ones.
+    /// Adds `more`. Byte counts saturate, since the nodes may come from a damaged file; `finish` then rejects the totals.
     fn add(&mut self, more: Totals) {
         self.nodes += more.nodes;
         self.usage.keys += more.usage.keys;
@@ -69,7 +69,7 @@ impl Totals {
     }
 }
 
-/// What the end of a load needs to know of the nodes.
+/// The facts about the new nodes from which [`BulkLoad::finish`] builds the table of names, the listings and the totals.
 #[derive(Default)]
 struct Notes {
     /// The hash of each node's name, in the order of their slots.
@@ -80,7 +80,7 @@ struct Notes {
     totals: HashMap<u32, Totals>,
 }
 
-/// Hands out the slots of a load, group by group.
+/// Hands out the slots for the nodes of a bulk load, group by group.
 pub(in crate::store) struct Slots {
     next: usize,
     group_from: usize,
@@ -88,9 +88,9 @@ pub(in crate::store) struct Slots {
 }
 
 impl Slots {
-    /// The ID of the next node.
+    /// Takes the next slot, and returns the ID that its node will have.
     pub(in crate::store) fn take(&mut self) -> Result<NodeId> {
-        // The eviction order gives the two highest numbers a meaning of its own.
+        // The eviction order's lists use the two highest slot numbers as sentinels.
         let slot = Slot::try_from(self.next).ok().filter(|slot| *slot < Slot::MAX - 1);
         self.next += 1;
         let too_many = || Error::new(Kind::TooMany, "the store has more keys than the index can hold");
@@ -102,7 +102,7 @@ impl Slots {
         Chunked::<Node>::room_in_chunk(self.next)
     }
 
-    /// An empty group for the slots that were taken since the last one.
+    /// Returns an empty group for the slots that were taken since the previous call.
     pub(in crate::store) fn end_group(&mut self) -> Group {
         let first = std::mem::replace(&mut self.group_from, self.next);
         let slots = first as Slot..self.next as Slot;
@@ -160,7 +160,7 @@ pub(in crate::store) struct BulkLoad<'a> {
 /// A directory, its entries and its next cookie.
 type Listing = (Slot, Children, u64);
 
-/// A part of the end of a load.
+/// A job of a bulk load's last step: building all directory listings, or filling one part of the table of names.
 enum Task<'a> {
     Listings(Vec<Position>),
     Names(Share<'a, Slot>),

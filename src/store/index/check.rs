@@ -25,9 +25,9 @@ pub(crate) struct Checked {
     /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
     /// reaches the number of nodes.
     paid: AtomicUsize,
-    /// Held through `KeyTree::check`, since the nodes keep the sums of one audit at a time.
+    /// Held for the whole of `KeyTree::check`, because the table of nodes supports only one audit at a time.
     pub(in crate::store) auditing: Mutex<()>,
-    /// The most accesses to tables that were made under one hold of the lock.
+    /// The most table accesses that any thread has made between locking and unlocking the index.
     #[cfg(test)]
     pub(in crate::store) longest_hold: std::sync::atomic::AtomicU64,
 }

@@ -36,7 +36,6 @@ impl Children {
         self.len == 0
     }
 
-    /// The number of entries.
     pub(in crate::store) fn len(&self) -> usize {
         self.len
     }

@@ -1,7 +1,7 @@
 //! The victims that are being deleted.
 //!
-//! A victim counts as usage until its record is deleted. Meanwhile no other evictor chooses it, and all evictors
-//! count on its room.
+//! A victim counts as usage until its record is deleted. Meanwhile no other evicting thread chooses it, and all such
+//! threads treat its room as about to be freed.
 
 use hashbrown::HashMap;
 
@@ -11,7 +11,7 @@ use super::{Index, NodeId};
 
 #[derive(Default)]
 pub(in crate::store) struct Departures {
-    /// Each victim, with its evictor's place among the waiting puts.
+    /// Each victim, with the queue place of the put that evicts it.
     pub(in crate::store) victims: HashMap<NodeId, Place>,
 }
 
@@ -22,7 +22,7 @@ impl Index {
         self.departures.victims.contains_key(&id)
     }
 
-    /// The victims of a tenant, or for `None` of the store, that still count as usage.
+    /// The victims that are being deleted but still count as usage: those of one tenant, or for `None` of all tenants.
     pub(in crate::store) fn leaving_keys(&self, tenant: Option<u32>) -> impl Iterator<Item = NodeId> {
         let counts =
             move |id: &NodeId| self.linked(*id).is_ok_and(|node| tenant.is_none_or(|it| it == node.tenant));
@@ -38,8 +38,8 @@ impl Index {
         sum
     }
 
-    /// Gives a victim's room to the put that has chosen it. Call it under the same hold of the lock as the victim's
-    /// unlink, so that no other put sees the room as free.
+    /// Credits a victim's room to the waiting put that chose the victim. Call it and unlink the victim without releasing
+    /// the index lock in between, so that no other put sees the room as free.
     pub(in crate::store) fn give_room_to_evictor(&mut self, id: NodeId) {
         let Some(&place) = self.departures.victims.get(&id) else { return };
         let Ok(node) = self.linked(id) else { return };

@@ -94,7 +94,7 @@ impl Index {
         }
     }
 
-    /// Notes that a directory has got its first entry or lost its last.
+    /// Updates the tally after a directory got its first entry or lost its last. Ends a new directory's longer protection.
     pub(super) fn tally_emptiness(&mut self, slot: Slot) {
         self.tally_changed(slot, self.at(slot).blocks * 512);
         if let Some(dir) = &mut self.nodes[slot as usize].dir {

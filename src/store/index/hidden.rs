@@ -36,7 +36,7 @@ impl Index {
         Ok(Some(children).filter(|_| !tenant.is_some_and(TenantEntry::is_hidden)))
     }
 
-    /// Brings what [`Index::hide`] changes for these nodes into the processor's cache, in loops whose reads overlap.
+    /// Prefetches what [`Index::hide`] changes for these nodes into the processor's cache, so that cache misses overlap.
     pub(in crate::store) fn fetch_for_hiding(&self, ids: &[NodeId]) {
         let slots = ids.iter().map(|id| id.slot());
         self.nodes.fetch(slots.clone());
@@ -59,7 +59,7 @@ impl Index {
         Ok(())
     }
 
-    /// Links a directory that [`Index::hide`] has unlinked again, empty and without a record. Fails if nothing referred to it.
+    /// Links a directory again that [`Index::hide`] unlinked, empty and without a record. Fails if its node was freed.
     pub(in crate::store) fn bring_back(&mut self, id: NodeId, parent: NodeId, name: &[u8]) -> Result<()> {
         self.dir(parent)?;
         let node = self.get_mut(id)?;

@@ -1,4 +1,4 @@
-//! A key as a start has found it, and how it becomes a node of the index.
+//! The compact form of a record that the scan at a start has found, and how that record becomes a node of the index.
 
 use super::Index;
 use super::node::{DirAttr, Directory};

@@ -1,8 +1,8 @@
-//! Deleted records that a client may still hold through a lent descriptor.
+//! Deleted records that a client may still have open through a descriptor that the daemon lent to it.
 //!
-//! The daemon sees no close of such a descriptor, and one may date from an earlier daemon. So once a store has lent a record, every
-//! deleted record is listed here until `records/loans.rs` has asked the filesystem about it. One that still exists counts for its
-//! tenant like any other deleted open file.
+//! The daemon sees no close of such a descriptor, which may even date from an earlier daemon. So once a store has lent a
+//! record, every deleted record is listed here until `records/loans.rs` has checked whether its inode still exists. If it
+//! does, the record counts for its tenant like any other deleted open file.
 
 use hashbrown::{HashMap, HashSet};
 
@@ -10,12 +10,12 @@ use super::{Index, NodeId};
 use crate::os::FileHandle;
 use crate::tables::Chunked;
 
-/// A record that has lost its key. It keeps its tenant's number from being reused.
+/// A deleted record that a client may have open. While it is listed, its tenant's number is not reused.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Loan {
     pub(in crate::store) handle: FileHandle,
     pub(in crate::store) tenant: u32,
-    /// The node that the record had, under which the mount may count it too.
+    /// The node that the record had. If the record is open through the mount too, that open is counted under this node.
     pub(in crate::store) node: NodeId,
 }
 
@@ -23,27 +23,27 @@ pub(in crate::store) struct Loan {
 pub(in crate::store) struct Loans {
     /// Whether any daemon has lent a record of this store.
     pub(in crate::store) has_lent: bool,
-    /// The records that were not asked about yet.
+    /// The deleted records that have yet to be checked for whether a client keeps them open.
     pub(in crate::store) deleted: Chunked<Loan>,
-    /// The same for those of a removal, which stay in the trash for a while.
+    /// Like `deleted`, for the records that a removal deletes. Those stay in the trash for a while.
     pub(in crate::store) removed: Chunked<Loan>,
-    /// The records that are held, by the node that counts their bytes.
+    /// The deleted records that were found to be still open, by the node that counts their bytes.
     pub(in crate::store) held: HashMap<NodeId, Loan>,
-    /// Those of them that the mount has closed since the last look. Most were held only through the mount, and are gone.
+    /// The records in `kept_open` that the mount has closed since the last poll. Most of them are now gone.
     pub(in crate::store) closed: HashSet<NodeId>,
 }
 
 tables!(Loans { deleted, removed, held, closed });
 
 impl Loans {
-    /// Whether no record needs a periodic look.
+    /// Whether no deleted record needs to be polled for its last close.
     pub(in crate::store) fn is_idle(&self) -> bool {
         self.removed.len() == 0 && self.held.is_empty()
     }
 }
 
 impl Index {
-    /// Lists a record that is deleted, or that a removal is about to delete.
+    /// Lists a record that is deleted, or that a removal will delete, for a later check of whether it is still open.
     pub(in crate::store) fn note_deleted(&mut self, loan: Loan, is_removed: bool) {
         if self.loans.has_lent && loan.handle.is_known() {
             self.tenant_numbers.count_nodes(loan.tenant, 1);
@@ -51,7 +51,7 @@ impl Index {
         }
     }
 
-    /// Ends the listing of a record that was taken from its list.
+    /// Releases a loan's reference to its tenant's number. Call it after taking the loan from `deleted` or `removed`.
     pub(in crate::store) fn forget_loan(&mut self, loan: Loan) {
         self.tenant_numbers.uncount_node(loan.tenant);
     }

@@ -82,7 +82,7 @@ pub struct Index {
     pub(super) grants: HashMap<NodeId, grants::Grant>,
     /// The bytes of pinned values, which are exempt from eviction.
     pub pinned_bytes: u64,
-    /// The bytes that tenants' reserves protect from eviction by other tenants ([`TenantEntry::held_bytes`]).
+    /// The bytes that pins and reserves protect from eviction by other tenants: the sum of [`TenantEntry::held_bytes`].
     pub(in crate::store) held_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
@@ -106,12 +106,12 @@ pub struct Index {
     pub(in crate::store) overwritten: Overwritten,
     /// Bytes allocated to files that are unlinked but still open.
     pub(super) unlinked_bytes: u64,
-    /// Those bytes and the ones being written, by tenant.
+    /// By tenant, the bytes of files that are unlinked but still open, and of files that are being written.
     pub(super) open_bytes: open_nodes::OpenBytes,
-    /// Deleted records that may be held through lent descriptors.
+    /// Deleted records that clients may still have open through lent descriptors.
     pub(super) loans: loans::Loans,
-    /// The hashes of the names that look-ups in batches have missed lately. Like the kernel's negative entries, they keep a repeated
-    /// miss from counting again.
+    /// The hashes of the names that the client library's batched look-ups have missed lately. Like the kernel's negative
+    /// entries, they keep a repeated miss from being counted again.
     pub(super) missed: LruCache<u64, ()>,
     vacancies: vacancies::Vacancies,
     /// By tenant number, how many linked keys take space.
@@ -529,7 +529,7 @@ impl Index {
         }
     }
 
-    /// Schedules measuring a linked node again, because an error has hidden whether its record has changed.
+    /// Schedules measuring a linked node again, because after an error it is unknown whether its record has changed.
     pub(in crate::store) fn doubt_count(&mut self, id: NodeId) {
         if self.linked(id).is_ok() {
             self.recounts.begin(id, std::time::Instant::now());
@@ -553,7 +553,6 @@ impl Index {
         }
     }
 
-    /// Counts the nodes that are not free.
     #[cfg(test)]
     pub(in crate::store) fn node_count(&self) -> usize {
         (0..self.nodes.len()).filter(|&slot| self.nodes[slot].state != NodeState::Free).count()

@@ -80,7 +80,7 @@ pub struct DirAttr {
     pub atime: Timespec,
     /// Last change of the entries.
     pub mtime: Timespec,
-    /// Last change of anything.
+    /// Last change of the entries or the attributes.
     pub ctime: Timespec,
 }
 
@@ -106,7 +106,7 @@ pub struct Directory {
     /// progress, so renames cannot make it endless.
     pub children: Children,
     pub(super) next_cookie: u64,
-    /// Whether a client has listed the directory. Such a listing may go on at any later time.
+    /// Whether a client has listed the directory. The client may continue that listing at any later time.
     pub(in crate::store) was_listed: bool,
     /// Directories among the children.
     pub subdirs: u32,
@@ -122,18 +122,18 @@ pub struct Directory {
     pub dirty: bool,
     /// A removal has deleted the directory. Until its tenant reopens, it is invisible even to programs that have it open.
     pub(in crate::store) taken: bool,
-    /// The removal in progress links this directory again at its end, if it is still referred to then.
+    /// The current removal will link this directory again when it ends, if the node still has references then.
     pub(in crate::store) returns: bool,
     /// The directory is not reclaimed before this time, since a client may be about to create a file in it.
     pub(super) kept_until: Option<Instant>,
-    /// How far the kernel has forgotten the directory since its last look-up.
+    /// Whether the kernel may still have the directory cached. Each look-up resets this to `Cached`.
     pub(in crate::store) in_kernel: InKernel,
 }
 
 /// The steps by which the kernel forgets a directory that is to be reclaimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum InKernel {
-    /// The kernel may have its entry.
+    /// The kernel may have the directory's entry in its cache.
     Cached,
     /// The kernel was told to drop the entry. A process that uses the directory keeps its inode.
     Invalidated,
@@ -203,7 +203,7 @@ pub struct Node {
     /// The 512-byte blocks that usage counts for the node.
     pub blocks: u64,
     pub(in crate::store) cookie: u64,
-    /// Its name in `parent`.
+    /// The node's name in `parent`.
     pub name: Box<[u8]>,
     /// The entries and attributes, if the node is a directory.
     pub dir: Option<Box<Directory>>,

@@ -19,12 +19,12 @@ pub(in crate::store) struct OpenCount {
     unlinked_bytes: u64,
 }
 
-/// What each tenant holds in open files, beyond its usage.
+/// The bytes that each tenant occupies in open files, beyond its usage.
 #[derive(Debug, Default)]
 pub(in crate::store) struct OpenBytes {
-    /// In files that are deleted and still open. A tenant without any has no entry.
+    /// The bytes of files that are deleted but still open. A tenant without such files has no entry.
     pub(in crate::store) unlinked: BytesByTenant,
-    /// In files that are being written, at the write watch's last sample.
+    /// The bytes of files that are being written, as of the write watch's last sample.
     pub(in crate::store) written: BytesByTenant,
 }
 
@@ -47,7 +47,7 @@ impl Index {
         self.open.keys().copied()
     }
 
-    /// How often a node's file is counted as open.
+    /// How many times a node's file is open. A lent descriptor that keeps a deleted record open counts as one.
     pub(in crate::store) fn open_files_of(&self, id: NodeId) -> u32 {
         self.open.get(&id).map_or(0, |opened| opened.files)
     }

@@ -64,7 +64,6 @@ impl Recounts {
         due
     }
 
-    /// The time of the next recount.
     pub(in crate::store) fn next(&self) -> Option<Instant> {
         self.queue.first().map(|(at, _)| *at)
     }

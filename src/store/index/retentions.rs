@@ -12,11 +12,11 @@ use crate::os::access::Credentials;
 use crate::store::evict::Slot;
 use crate::tables::SplitMap;
 
-/// The second since 1970 at whose start a retention ends.
+/// The time at which a retention ends, in seconds since 1970.
 pub(crate) type Until = u32;
 
-/// INVARIANT: each slot is a linked, pinned key, `queue` has it once, and the usage sums are those of the slots
-/// ([`Index::check_retentions`]).
+/// The deadlines of the retained keys. INVARIANT: each slot is a linked, pinned key, `queue` has it once, and the usage
+/// sums are those of the slots ([`Index::check_retentions`]).
 #[derive(Debug, Default)]
 pub(in crate::store) struct Retentions {
     until: SplitMap<Slot, Until>,
@@ -35,7 +35,7 @@ impl Retentions {
         if self.queue.is_empty() { None } else { self.until.get(&slot).copied() }
     }
 
-    /// The retained keys of a tenant, or for `None` of the store.
+    /// The bytes and the number of a tenant's retained keys. For `None`, those of all tenants.
     pub(in crate::store) fn usage(&self, tenant: Option<u32>) -> Usage {
         tenant.map_or(self.total, |number| self.by_tenant.get(&number).copied().unwrap_or_default())
     }
@@ -45,12 +45,11 @@ impl Retentions {
         self.queue.first().map(|(until, _)| *until)
     }
 
-    /// Drops the sum of a tenant that is gone.
     pub(super) fn forget_tenant(&mut self, number: u32) {
         self.by_tenant.remove(&number);
     }
 
-    /// Replaces `old` by `new` in the sums.
+    /// Subtracts `old` from the retained usage of the tenant and of the store, and adds `new`.
     fn count(&mut self, tenant: u32, old: Usage, new: Usage) {
         for sum in [self.by_tenant.entry(tenant).or_default(), &mut self.total] {
             *sum = Usage { bytes: sum.bytes - old.bytes + new.bytes, keys: sum.keys - old.keys + new.keys };

@@ -38,14 +38,14 @@ pub(in crate::store) struct Shadows {
 }
 
 impl AttachedUsage {
-    /// Drops the list of a tenant that is gone, unless its files are still counted.
+    /// Drops the list of a deleted tenant's outdated legacy files, unless the list still has entries.
     pub(super) fn forget_tenant(&mut self, number: u32) {
         if self.shadows.get(&number).is_some_and(|shadows| shadows.by_key.is_empty()) {
             self.shadows.remove(&number);
         }
     }
 
-    /// Allocated bytes of all shadows, and how many keys have any.
+    /// The bytes allocated to all outdated legacy files (shadows), and how many keys have such files.
     pub(in crate::store) fn shadows(&self) -> Usage {
         let all = || self.shadows.values();
         Usage { bytes: all().map(|of| of.bytes).sum(), keys: all().map(|of| of.by_key.len() as u64).sum() }
@@ -63,7 +63,7 @@ impl Index {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
     }
 
-    /// The bytes that the tenant loses with a key: the value's, and those of its shadow.
+    /// The bytes that evicting a key frees: those of its value, and those of its outdated legacy files.
     pub(super) fn bytes_with_shadow(&self, slot: Slot) -> u64 {
         let node = self.at(slot);
         let shadows = self.attached.shadows.get(&node.tenant).filter(|shadows| shadows.bytes > 0);

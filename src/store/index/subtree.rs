@@ -46,9 +46,9 @@ impl Checked {
 }
 
 impl Index {
-    /// The bytes of the directories below `top` that no eviction lets the store reclaim now: those in use, those
-    /// above a value that is pinned or `spared`, and those above a directory whose record takes no block, which is
-    /// not reclaimed for room. A tree that is too large to walk under the lock gives 0.
+    /// The bytes of the directories below `top` that cannot be reclaimed now, whatever is evicted: directories in use, and
+    /// the ancestors of a pinned or `spared` value or of a directory whose record takes no block. (Such a directory is not
+    /// reclaimed to make room.) Returns 0 for a tree that is too large to walk under the lock.
     pub(in crate::store) fn kept_directory_bytes(&self, top: NodeId, spared: &HashSet<NodeId>) -> u64 {
         let now = Instant::now();
         let mut kept = HashSet::new();
@@ -110,7 +110,7 @@ impl Index {
         Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
     }
 
-    /// Sets a node's size to the `blocks` of its record, plus those of its surplus record if it has one.
+    /// Sets a node's size to the `blocks` of its record, plus those of any obsolete copy left by a directory rename.
     pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
         let tenant_epoch = &self.tenants[node.tenant as usize].home;

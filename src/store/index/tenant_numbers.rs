@@ -83,7 +83,7 @@ impl Index {
 
     /// Takes a removed tenant's rows out of every table of the index, and frees its number for a new tenant.
     fn forget_tenant(&mut self, number: u32) {
-        // This drops the ranges of keys that the tenant's searches for a victim have skipped.
+        // Despite its name, this call only drops the ranges of keys that the tenant's searches for a victim skip.
         self.order.unpinned(number);
         self.keys_with_bytes.remove(&number);
         self.traffic.forget_tenant(number);

@@ -6,7 +6,7 @@ use lru::LruCache;
 use super::{Index, NodeId};
 use crate::store::evict::Slot;
 
-/// How many deleted entries are remembered. `fuse/resolver/readdir.rs` promises this number.
+/// How many deleted entries are remembered. The documentation in `fuse/resolver/readdir.rs` promises this number to users.
 const REMEMBERED: usize = 16_384;
 
 /// The directory and the cookie of each deleted entry, by the hash of its name.
@@ -26,7 +26,7 @@ impl Index {
         }
     }
 
-    /// A free position for a pending node: the earlier of its own and the one that its name had last.
+    /// A free readdir cookie for a pending node: the lower of its provisional cookie and the cookie that its name last had.
     pub(super) fn vacancy_for(&self, slot: Slot) -> Option<u64> {
         let node = self.at(slot);
         let parent = self.parent_of(node);

@@ -7,8 +7,8 @@
 //! evicts count as reserved.
 //!
 //! A search also steps over only a bounded number of pinned keys and of other tenants' keys. It then saves the range that
-//! it has passed and returns [`Search::Again`]. Keys that it found in use move to the back of their queue, since each would
-//! split that range, and only one range is saved.
+//! it has stepped over and returns [`Search::Again`]. Keys that it found in use move to the back of their queue, since each
+//! would split that range, and only one range is saved.
 //!
 //! A young value may be about to be renamed, so it is evicted only if no other key can be, oldest first
 //! ([`crate::store::evict`]).
@@ -37,7 +37,7 @@ pub enum Search {
 pub(in crate::store) struct Exclusions<'a> {
     pub(in crate::store) protect: Option<NodeId>,
     pub(in crate::store) skip: &'a [NodeId],
-    /// Victims that are not evicted yet. The search treats them as gone, also in their tenants' reserves.
+    /// Victims that are chosen but not evicted yet. The search treats them as gone, even when it checks reserves.
     pub(in crate::store) chosen: &'a [NodeId],
     /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and attached ones on another disk.
     pub(in crate::store) frees_disk: bool,
@@ -266,7 +266,7 @@ impl Index {
         self.is_reserved_without(slot, leaving.map(|id| self.bytes_with_shadow(id.slot())).sum())
     }
 
-    /// [`Index::is_reserved`] once the tenant has lost `gone_bytes`.
+    /// Like [`Index::is_reserved`], but assumes that the tenant has already lost `gone_bytes`.
     fn is_reserved_without(&self, slot: Slot, gone_bytes: u64) -> bool {
         let node = self.at(slot);
         let tenant = self.tenants.get(node.tenant as usize);

@@ -1,7 +1,7 @@
-//! The puts that wait for room, in the order of their arrival, and the room that is theirs.
+//! The queue of the puts that wait for room, in the order of their arrival, and how free room is divided among them.
 //!
-//! What a put frees by its own evictions is its own, up to its need. All other free room goes to the put that has
-//! waited longest.
+//! The room that a put frees by its own evictions is kept for that put, up to its need. All other free room goes to the put
+//! that has waited longest.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +9,7 @@ use std::time::Instant;
 use super::tenant_entry::Usage;
 use crate::sync::Condvar;
 
-/// A limit of which the index counts every use, so that room under it can be set aside.
+/// A limit whose usage the index counts exactly, so that room under the limit can be set aside for a waiting put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Account {
     /// The bytes of the tenant with this number.
@@ -33,29 +33,29 @@ impl Account {
 pub(in crate::store) struct Place(u64);
 
 impl Place {
-    /// The place of everybody who is not in the queue.
+    /// The place of a caller that is not in the queue. It comes after all waiting puts.
     pub(in crate::store) const LAST: Place = Place(u64::MAX);
 }
 
-/// What the queue means for one put under one limit.
+/// How the room under one limit is divided between one put and the other waiting puts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::store) struct Standing {
-    /// The free room that belongs to other puts.
+    /// The free room that is set aside for other puts.
     pub(in crate::store) of_others: u64,
-    /// What the earlier puts that lack room will add.
+    /// The bytes or keys that will be added by the earlier puts that still lack room under this limit.
     pub(in crate::store) ahead: u64,
-    /// What the put has freed itself.
+    /// The bytes or keys that the put has freed by its own evictions.
     pub(in crate::store) freed: u64,
 }
 
-/// One put's part of one account.
+/// How much room one waiting put needs under one limit, and how much it has freed itself.
 #[derive(Debug, Clone, Copy)]
 struct Share {
     account: Account,
-    /// The most room that the put gets. It exceeds what the put adds only under a limit that is exceeded.
+    /// The most room that is set aside for the put. It is more than the put adds only if usage is already above the limit.
     need: u64,
     freed: u64,
-    /// The use up to which room counts as free. It is `None` until the put lacks room under this account.
+    /// The level of usage up to which room counts as free. It is `None` until the put lacks room under this limit.
     ceiling: Option<u64>,
 }
 
@@ -66,9 +66,9 @@ struct WaitingPut {
     /// The put overwrites a value, which nobody can evict until the put has ended.
     is_overwrite: bool,
     shares: [Share; 3],
-    /// When this put or an earlier one last came closer to its room.
+    /// When this put or an earlier one last made progress, by freeing room or by being admitted.
     advanced_at: Option<Instant>,
-    /// Room may have come since the put last looked.
+    /// Room may have become free since the put last checked for it.
     has_news: bool,
     signal: Arc<Condvar>,
 }
@@ -133,7 +133,7 @@ impl WaitingPuts {
         self.wake(Some(tenant));
     }
 
-    /// Records that a put lacks room until the account's use is down from `used` to `target`.
+    /// Records that a put lacks room until the usage under `account` has fallen from `used` to `target`.
     pub(in crate::store) fn note_lack(&mut self, place: Place, account: Account, used: u64, target: u64) {
         let Some(put) = self.get_mut(place).filter(|put| account.of(put.adds) > 0) else { return };
         if let Some(share) = put.share_mut(account).filter(|share| share.ceiling.is_none()) {
@@ -142,7 +142,7 @@ impl WaitingPuts {
         }
     }
 
-    /// Gives a put the room of a key of `tenant` that it has evicted.
+    /// Credits a waiting put with the room that it has freed by evicting a key of `tenant`, up to its need.
     pub(in crate::store) fn note_freed(&mut self, place: Place, tenant: u32, freed: Usage) {
         let Some(at) = self.position(place) else { return };
         let mut has_gained = false;
@@ -157,7 +157,7 @@ impl WaitingPuts {
         }
     }
 
-    /// Gives a put up to `amount` of what later puts have freed, and returns whether they had any.
+    /// Gives the put at `place` up to `amount` of the room that later puts have freed. Returns whether it got any.
     ///
     /// A put calls this when it finds nothing to evict. Two puts could otherwise each keep a part of the room that
     /// only one of them can have.
@@ -176,7 +176,7 @@ impl WaitingPuts {
         taken > 0
     }
 
-    /// Divides the free room of an account, of which `used` is in use, as the put at `place` sees it.
+    /// Divides the free room under `account`, whose usage is `used`, between the put at `place` and the other puts.
     pub(in crate::store) fn standing(&self, place: Place, account: Account, used: u64) -> Standing {
         let shares = || self.puts.iter().filter_map(|put| Some((put, put.share(account)?)));
         let freed = shares().find(|(put, _)| put.place == place).map_or(0, |(_, share)| share.freed);
@@ -191,7 +191,7 @@ impl WaitingPuts {
         Standing { of_others: set_aside - freed, ahead, freed }
     }
 
-    /// What the waiting puts of a tenant will add, or for `None` those of the store.
+    /// The bytes and keys that the waiting puts of a tenant will add. For `None`, those of all waiting puts.
     pub(in crate::store) fn wanted(&self, tenant: Option<u32>) -> Usage {
         let mut sum = Usage::default();
         for put in self.puts.iter().filter(|put| tenant.is_none_or(|it| it == put.tenant)) {
@@ -200,7 +200,7 @@ impl WaitingPuts {
         sum
     }
 
-    /// The places of the waiting overwrites of a tenant, or for `None` of the store.
+    /// The queue places of a tenant's waiting puts that overwrite a value. For `None`, those of all tenants.
     pub(in crate::store) fn overwrites(&self, tenant: Option<u32>) -> impl Iterator<Item = Place> {
         let counts = move |put: &&WaitingPut| put.is_overwrite && tenant.is_none_or(|it| it == put.tenant);
         self.puts.iter().filter(counts).map(|put| put.place)
@@ -213,20 +213,20 @@ impl WaitingPuts {
         self.puts.iter_mut().filter(|put| may_gain(put)).for_each(WaitingPut::wake);
     }
 
-    /// Records that a put has seen all changes so far.
+    /// Records that a put has just checked for room, so that it may sleep until the next change.
     pub(in crate::store) fn note_look(&mut self, place: Place) {
         if let Some(put) = self.get_mut(place) {
             put.has_news = false;
         }
     }
 
-    /// The signal that a put may sleep on. `None` if room may have come since its last look.
+    /// The condition variable for a waiting put to sleep on. `None` if room may have been freed since its last check.
     pub(in crate::store) fn signal_unless_news(&self, place: Place) -> Option<Arc<Condvar>> {
         let put = &self.puts[self.position(place)?];
         (!put.has_news).then(|| Arc::clone(&put.signal))
     }
 
-    /// When a put or an earlier one last came closer to its room.
+    /// When the put at `place` or an earlier one last made progress, by freeing room or by being admitted.
     pub(in crate::store) fn advanced_at(&self, place: Place) -> Option<Instant> {
         self.puts[self.position(place)?].advanced_at
     }

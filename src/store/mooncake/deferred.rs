@@ -26,7 +26,7 @@ tables!(Deferred { 0 });
 #[derive(Debug, Default)]
 struct State {
     values: BTreeMap<Pack, BTreeSet<Place>>,
-    /// The threads that are in a batch, and the bytes that each has deferred since its last flush.
+    /// The threads that are in a batch of evictions, and the bytes that each has deferred since its last flush.
     batches: HashMap<(ThreadId, usize), u64>,
     /// Whether the last flush failed. Until a flush succeeds, no deletion is deferred, so that each eviction sees its
     /// own error.

@@ -1,4 +1,5 @@
-//! Reads and attaches Mooncake's storage directories, whether they hold a file per key or buckets.
+//! Reads and attaches Mooncake's storage directories, whether they hold a file per key or buckets (files of many values).
+//! The files per key lie in a subdirectory, which Mooncake calls the *fsdir*.
 //!
 //! An attached directory is served in place. Its keys move into records of the store as they are rewritten, and
 //! removals clear the directory too. The location of an attached value can be computed from its key ([`Tree::find`]),

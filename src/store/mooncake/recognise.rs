@@ -17,7 +17,7 @@ const MOST: usize = 1000;
 /// How many levels of foreign directories are searched for Mooncake's values.
 const LEVELS: u32 = 3;
 
-/// Returns whether SGLang gives this name to the storage directory of a rank, as in `rank_0_1_0_0`.
+/// Returns whether SGLang gives this name to the storage directory of a rank (one GPU worker), as in `rank_0_1_0_0`.
 pub(super) fn is_rank(name: &[u8]) -> bool {
     let is_number = |part: &[u8]| !part.is_empty() && part.iter().all(u8::is_ascii_digit);
     name.strip_prefix(b"rank_").is_some_and(|numbers| numbers.split(|b| *b == b'_').all(is_number))
@@ -33,7 +33,7 @@ pub(super) fn is_storage(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bo
     search(dir, entry, fsdir, 1)
 }
 
-/// Returns whether an entry of `dir` has values that do not belong to the storage directory `dir`.
+/// Returns whether `entry` of the storage directory `dir` is, or contains, data of another Mooncake storage directory.
 pub(super) fn holds_values(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bool> {
     search(dir, entry, fsdir, LEVELS)
 }
@@ -45,7 +45,7 @@ fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool
     let inside = match dir.read_dir(&entry.name) {
         Ok(Some(inside)) => inside,
         Ok(None) => return Ok(false),
-        // Of a link, a mount or another user's directory, only the name is known.
+        // A symbolic link, a mount point or another user's directory cannot be entered, so judge it by its name.
         Err(e) if is_obstacle(&e) || e.errno() == libc::EACCES => return Ok(is_rank(&entry.name)),
         Err(e) => return Err(e),
     };
@@ -65,7 +65,7 @@ fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool
     Ok(false)
 }
 
-/// Returns whether an fsdir has shard directories. One that cannot be read may have some.
+/// Returns whether the directory `fsdir` has shard directories. If it cannot be read, assumes that it has.
 fn has_shards(above: &Dir, fsdir: &[u8]) -> bool {
     let entries = above.read_dir(fsdir).and_then(|dir| dir.as_ref().map_or(Ok(Vec::new()), entries_of));
     entries.map_or(true, |entries| entries.iter().any(|entry| is_level(&entry.name)))

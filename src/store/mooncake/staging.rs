@@ -23,7 +23,6 @@ impl Attached {
         }
     }
 
-    /// Returns whether Mooncake's staging directory is empty or missing.
     pub(super) fn is_staging_empty(&self) -> Result<bool> {
         match self.tree.fsdir().read_dir(STAGING) {
             Ok(None) => Ok(true),

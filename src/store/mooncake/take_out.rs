@@ -242,7 +242,7 @@ fn gaps(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
     gaps
 }
 
-/// Locks `span` of a bucket against readers. Returns `false` if a reader has it open.
+/// Takes an exclusive range lock on `span` of a bucket. Returns `false` if a reader has a value in that range open.
 fn lock(file: &File, span: Span) -> Result<bool> {
     os::lock_range(file, RangeLock::Alone, span.offset, span.bytes)
 }

@@ -1,12 +1,11 @@
 //! Reads a Mooncake directory. Each entry is either a validated record or is rejected with a reason.
 //!
 //! Reading changes nothing, follows no symbolic link and enters no other filesystem. A record is valid only if the key
-//! inside it matches its path. If a key has two records, the one in the canonical layout takes precedence, whichever
-//! the walk finds first. A read error ends the walk and names the path, so no entry is skipped silently.
+//! inside it matches its path. A read error ends the walk and names the path, so no entry is skipped silently.
 //!
-//! If a key has several files in a Mooncake directory, fencefs picks the valid one by looking up the key's
-//! other possible locations. Mooncake does the same. A scan then needs no memory for each key, and the order
-//! of the scan does not matter.
+//! If a key has several records, the one in the canonical layout takes precedence. Like Mooncake, fencefs finds that record
+//! by looking up the key's other possible locations. A scan thus needs no memory for each key, and the order of the scan
+//! does not matter.
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -173,7 +172,7 @@ impl Tree {
             for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
                 let has_values = match way {
                     "" if entry.name == STAGING.as_bytes() => continue,
-                    // In the storage directory itself, a name such as `01` need not be a shard's.
+                    // If the fsdir is the storage directory itself, a name such as `01` may be another storage directory.
                     "" if recognise::is_level(&entry.name) && self.parent.is_none() => recognise::is_storage,
                     "" if recognise::is_level(&entry.name) => continue,
                     "../" if self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name) => continue,
@@ -203,7 +202,7 @@ impl Tree {
         Ok(ranks)
     }
 
-    /// Turns a path from the fsdir into one from the storage directory.
+    /// Converts a path that is relative to the fsdir into a path that is relative to the storage directory.
     pub(in crate::store) fn path_from_top(&self, at: &[u8]) -> PathBuf {
         match at.strip_prefix(b"../") {
             None if self.parent.is_some() => self.fsdir_name.join(OsStr::from_bytes(at)),

@@ -1,10 +1,10 @@
 //! Remembers when a value's writer last added data. When room runs out, the values that grew last are discarded first.
 //!
-//! Allocated blocks alone do not tell. At writeback, ext4 reports too few for a moment, and may add one for the extents.
+//! The allocated blocks alone do not show growth: at writeback, ext4 briefly reports too few, and may add one for extents.
 
 use std::time::Instant;
 
-/// The last sample that found more data in a value. A later growth compares as greater, and then a larger one.
+/// When a sample last found that a value had grown, and by how much. Ordered by that time, and then by the amount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct LastGrowth {
     pub(in crate::store) at: Option<Instant>,
@@ -17,7 +17,7 @@ pub(in crate::store) struct Measurement {
     pub(in crate::store) at: Instant,
     pub(in crate::store) size_bytes: u64,
     pub(in crate::store) allocated_bytes: u64,
-    /// The allocated bytes that usage does not count yet. No others can be new.
+    /// The allocated bytes that usage does not count yet. Only these bytes can be new data.
     pub(in crate::store) uncounted_bytes: u64,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct GrowthHistory {
 }
 
 impl GrowthHistory {
-    /// Adds a sample. A failed value really loses blocks within its length, since its writer may go on after each truncation.
+    /// Adds a sample. A failed value's earlier size is forgotten, since its writer may refill it after each truncation.
     pub(super) fn note(&mut self, found: Measurement, has_failed: bool) {
         let data_bytes = found.allocated_bytes.min(found.size_bytes);
         let added_bytes = data_bytes.saturating_sub(self.data_bytes).min(found.uncounted_bytes);

@@ -19,7 +19,7 @@ const FAILED: u8 = 1;
 const CLAIMED: u8 = 2;
 const EMPTYING: u8 = 4;
 const PUBLISHED: u8 = 8;
-/// The write watch has left the content of the failed value in place.
+/// The write watch did not truncate the failed value, for example because a descriptor could still read it.
 const KEPT: u8 = 16;
 
 /// Tracks whether a value that is being written has lost data. No lock in it is held for long, so other threads can
@@ -85,7 +85,7 @@ impl StagedState {
         if self.is_published() || !self.is_doomed() { Ok(()) } else { Err(self.error()) }
     }
 
-    /// Why the value cannot be published.
+    /// Returns the error that says why the value cannot be published.
     pub(crate) fn error(&self) -> Error {
         let kind = if self.is_doomed() { self.loss.get() } else { self.refusal.get() };
         let kind = kind.copied().unwrap_or(Kind::NoSpace);
@@ -177,7 +177,7 @@ impl StagedState {
         self.unseen_since.get().is_some()
     }
 
-    /// Returns whether a write to a value of this length may have failed unseen by the daemon.
+    /// Returns whether a passthrough write to a value of this length may have failed on a full disk, unnoticed.
     pub(in crate::store) fn may_have_met_full_disk(&self, size_bytes: u64, headroom: &Headroom) -> bool {
         !self.is_preallocated(size_bytes)
             && self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
@@ -198,7 +198,7 @@ impl StagedState {
         self.marks.load(Ordering::Acquire) & EMPTYING != 0
     }
 
-    /// Returns whether a call of [`StagedState::empty`] has left the file as it is.
+    /// Returns whether a call of [`StagedState::empty`] has skipped the truncation, because `may_truncate` returned false.
     pub(in crate::store) fn is_kept(&self) -> bool {
         self.marks.load(Ordering::Acquire) & KEPT != 0
     }

@@ -17,9 +17,9 @@ use crate::sync::Mutex;
 /// How long the watch sleeps while nothing is written: the next writer wakes it.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
-/// The mount's way to stop the descriptors of a discarded value. It is given the value's node and state, and whether the
-/// room is needed. It returns whether the file may be truncated now: no descriptor can read it, or none works any more.
-/// It must not wait.
+/// A callback by which the mount disables the open descriptors of a discarded value. It gets the value's node and state,
+/// and whether the value's room is needed. It returns whether the file may be truncated now, which is so if no working
+/// descriptor can read it. It must not wait.
 pub(crate) type CutOff = Arc<dyn Fn(NodeId, &Arc<StagedState>, bool) -> bool + Send + Sync>;
 
 /// The table's entry for a staged value.
@@ -68,7 +68,7 @@ pub(in crate::store) struct Write {
     pub(in crate::store) staged_by: Option<u32>,
 }
 
-/// A published value that has a writer.
+/// A published value that is open for writing.
 pub(in crate::store) struct Edit {
     pub(in crate::store) node: NodeId,
     /// The value was closed a moment ago. Unless its writer has another descriptor, it is about to be released.
@@ -78,8 +78,8 @@ pub(in crate::store) struct Edit {
 /// The table of the values that are being written, and the timing of the write watch that samples them.
 pub(crate) struct Writes {
     written: Mutex<Written>,
-    /// Held by a round of the watch from its samples to its decision. A round that another had overtaken would accept outdated
-    /// sizes, and the oldest value would then seem to have grown most.
+    /// Held by each round of the write watch, from its samples to its decision. If rounds overlapped, the slower round
+    /// would record outdated sizes, and the oldest value would then seem to have grown most.
     pub(in crate::store) round: Mutex<()>,
     /// Counts of the edits in place that have begun, indexed by the node's slot modulo 256.
     edits: [AtomicU64; 256],
@@ -142,7 +142,7 @@ impl Writes {
         self.insert_editor(id, file, None);
     }
 
-    /// Adds the writer of a value that its close has just published.
+    /// Registers the writer of a value that a close has just published. It counts as an editor until its RELEASE.
     pub(in crate::store) fn add_closed_editor(&self, id: NodeId, file: &Arc<File>) {
         self.insert_editor(id, file, Some(Instant::now()));
     }
@@ -162,7 +162,7 @@ impl Writes {
         edited.closed_at = closed_at;
     }
 
-    /// Records that an edited value was closed, so that its release is about to come.
+    /// Records that an edited value got a FLUSH (a close), so that its RELEASE will probably follow soon.
     pub(in crate::store) fn note_closed(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get_mut(&id) {
             edited.closed_at = Some(Instant::now());
@@ -184,7 +184,7 @@ impl Writes {
         }
     }
 
-    /// The kind of error that a value that is edited in place has been lost with, if it has outgrown its room.
+    /// If a value that is edited in place has failed, as by outgrowing its room, returns the kind of the error.
     pub(in crate::store) fn edit_loss(&self, id: NodeId) -> Option<Kind> {
         let written = self.written.lock();
         written.edited.get(&id).filter(|e| e.state.is_doomed()).map(|e| e.state.error().kind())
@@ -351,7 +351,6 @@ impl Writes {
         }
     }
 
-    /// Ends the write watch's loop.
     pub(in crate::store) fn stop(&self) {
         self.signal.stop();
     }

@@ -19,7 +19,7 @@ pub(in crate::store) struct DirectoryHold<'a> {
 
 impl Drop for DirectoryHold<'_> {
     fn drop(&mut self) {
-        // The directory can only be gone if a remove-all took it.
+        // The directory is missing only if a removal (`remove-all`) has deleted it.
         if let Ok(dir) = self.index.lock().dir_mut(self.directory) {
             dir.arrivals -= 1;
         }

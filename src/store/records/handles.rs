@@ -23,7 +23,6 @@ use crate::store::index::NodeId;
 use crate::store::index::node::Stamp;
 
 impl Records {
-    /// Measures how long the opens by file handle take.
     #[cfg(test)]
     pub(in crate::store) fn open_pace(&self) -> &os::Pace {
         &self.pace
@@ -39,7 +38,7 @@ impl Records {
         self.handles.long_of(file)
     }
 
-    /// Opens records through the mount of the descriptor `on`. `None` if the daemon cannot open them by handle.
+    /// Returns an opener for file handles on the mount of the descriptor `on`. `None` if the daemon cannot use handles.
     pub(in crate::store) fn handles_through(&self, on: OwnedFd) -> Option<Handles> {
         self.handles.through(on).filter(|handles| handles.of(self.disk.data()).is_known())
     }

@@ -141,10 +141,10 @@ impl KeyLocks {
     }
 }
 
-/// Locks by shard, which keep a wait for the disk out of the kernel's lock for renames.
+/// Locks on shard directories. They keep a rename from waiting for the disk while it holds the kernel's rename mutex.
 ///
-/// Linux holds one mutex for the whole filesystem during a rename between directories. Under it, the rename waits for
-/// the look-ups in both directories, and looks its names up. So a rename does both beforehand, under this lock.
+/// Linux holds one mutex for the whole filesystem during a rename between directories. Under that mutex, the rename waits
+/// for look-ups in both directories, and looks its own names up. So fencefs does both beforehand, under a shard lock.
 #[derive(Default)]
 pub(super) struct ShardLocks(KeyLocks);
 

@@ -10,7 +10,7 @@ use crate::os::{self, Handles, XattrMode};
 const LENT_XATTR: &str = "user.fencefs.lent";
 
 impl Records {
-    /// Opens records through a new lending mount.
+    /// Creates the mount through which records are lent to clients, and returns an opener for file handles on that mount.
     pub(crate) fn lending_handles(&self, users: &Users) -> Result<Handles> {
         let why =
             "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
@@ -29,7 +29,7 @@ impl Records {
         Ok(())
     }
 
-    /// Reads that mark at a start.
+    /// Reads, at a start, whether an earlier daemon has marked the store as one that lends descriptors.
     pub(in crate::store) fn resume_lending(&self) -> Result<()> {
         let has_lent = os::xattr_get(self.disk.data(), LENT_XATTR, 8)?.is_some();
         self.index.lock().loans.has_lent = has_lent;
@@ -41,7 +41,7 @@ impl Records {
         self.index.lock().loans.has_lent
     }
 
-    /// The bytes of deleted records that only lent descriptors keep, of one tenant or of all.
+    /// The bytes of deleted records that are open only through lent descriptors: of one tenant, or for `None` of all.
     pub(crate) fn lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
         let held = self.held_records().into_iter();
         held.filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant).map(|(.., bytes)| bytes).sum()

@@ -1,5 +1,5 @@
-//! Finds out which deleted records are still held through lent descriptors (`index/loans.rs`). A file's handle leads to it until its
-//! last descriptor of any kind is closed.
+//! Finds out which deleted records are still open through lent descriptors (`index/loans.rs`). A deleted file can be found
+//! by its file handle until its last descriptor of any kind is closed.
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};
@@ -8,12 +8,12 @@ use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
 use crate::store::threads::turn::Turn;
 
 impl Records {
-    /// Asks about up to `most` of the records that were deleted last, and counts those that are held.
+    /// Checks up to `most` of the most recently deleted records, and counts the bytes of those that are still open.
     pub(in crate::store) fn probe_deleted(&self, most: usize) {
         self.probe(most, false);
     }
 
-    /// [`Records::probe_deleted`] for as many records as the turn allows. Returns whether it could go on at once.
+    /// Like [`Records::probe_deleted`], until the turn is over. Returns `true` if the turn ended before the list did.
     pub(in crate::store) fn probe_deleted_in_turn(&self, turn: Turn) -> bool {
         while self.probe(1, false) {
             if turn.is_over() {
@@ -23,12 +23,12 @@ impl Records {
         false
     }
 
-    /// Asks about the records of removals, until it meets one that is still in the trash.
+    /// Checks which records that removals deleted are still open. Stops at the first that is still in the trash.
     pub(in crate::store) fn probe_removed(&self) {
         self.probe(usize::MAX, true);
     }
 
-    /// Asks about all records that are listed or held.
+    /// Checks all newly deleted records, and stops counting those that were open earlier and have since been closed.
     pub(in crate::store) fn poll_loans(&self) {
         self.probe(usize::MAX, false);
         self.probe_removed();
@@ -36,7 +36,7 @@ impl Records {
         self.release_gone(self.held_loans());
     }
 
-    /// Stops counting the records that are gone since the mount has closed them, without waiting for the next look.
+    /// Stops counting the deleted records that the mount has closed and no client keeps open, ahead of the next poll.
     pub(in crate::store) fn release_closed_loans(&self) {
         let index = self.index.lock();
         let closed = index.loans.closed.iter().filter_map(|id| index.loans.held.get(id).copied()).collect();
@@ -57,7 +57,7 @@ impl Records {
         }
     }
 
-    /// Returns `false` if the list has ended, or if a record must be asked about again later.
+    /// Checks up to `most` deleted records. Returns `false` if none is left, or if one must be checked again later.
     fn probe(&self, most: usize, of_removals: bool) -> bool {
         for _ in 0..most {
             let mut index = self.index.lock();
@@ -72,9 +72,9 @@ impl Records {
             index.forget_loan(loan);
             match found {
                 Ok(Some(attr)) if !attr.named => count_held(&mut index, loan, attr.blocks * 512),
-                // A record that keeps a name is in the quarantine, or belongs to another node.
+                // The record is gone, or it still has a name because it is in the quarantine or belongs to another node.
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
-                // Ask again in the next round.
+                // The stat failed, or the record may still be in the trash. Check it again in the next round.
                 _ => {
                     index.note_deleted(loan, of_removals);
                     return false;
@@ -88,7 +88,8 @@ impl Records {
         self.index.lock().loans.held.values().copied().collect()
     }
 
-    /// The records that are held, each with its tenant and its bytes. The bytes are 0 while the mount has the record open and counts them.
+    /// The deleted records that are still open, with their tenants and bytes. The bytes are 0 while the mount has the
+    /// record open too, since they are counted there.
     pub(in crate::store) fn held_records(&self) -> Vec<(Loan, Option<Tenant>, u64)> {
         let describe = |loan: Loan| {
             let index = self.index.lock();
@@ -99,7 +100,7 @@ impl Records {
         self.held_loans().into_iter().map(describe).collect()
     }
 
-    /// Lists a node's record, which a copy has replaced under the same node.
+    /// Lists a node's old record as deleted, after a copy has replaced it. A client may still have the old file open.
     pub(super) fn note_copied(&self, id: NodeId) {
         let mut index = self.index.lock();
         let Ok(node) = index.get_mut(id) else { return };

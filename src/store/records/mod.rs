@@ -62,7 +62,7 @@ pub(crate) struct Records {
 tables!(Records { keys, shards, attached } except { disk, horizon, index, errors, _root });
 
 impl Records {
-    /// `stopped_at` is when the checkpoint was written.
+    /// Creates the room. `stopped_at` is the time at which the checkpoint was written.
     pub(super) fn new(base: &BaseParts, stopped_at: Timespec, attached: Option<Attached>) -> Self {
         Records {
             keys: KeyLocks::default(),
@@ -81,7 +81,6 @@ impl Records {
         }
     }
 
-    /// The locks of all keys.
     pub(super) fn key_locks(&self) -> &KeyLocks {
         &self.keys
     }

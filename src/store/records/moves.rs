@@ -144,7 +144,7 @@ impl Records {
         record.origin = None;
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
-        // The copy would count as written after the error.
+        // Do not copy a value that a write error may have damaged. The copy would postdate the error, and seem intact.
         if self.horizon.is_lost(id.0, file, &attr)? {
             return Err(Error::no_key());
         }

@@ -53,8 +53,9 @@ impl Records {
         Ok(Arc::new(dir))
     }
 
-    /// [`Records::ensure_shard`] for a record that takes the place of `old`. Without one, and unless the directory will be synced, it may
-    /// have been deleted: [`Records::put_in_place`] finds that out.
+    /// Like [`Records::ensure_shard`], for a record that replaces the node `old`. If `old` is `None` and the store does not
+    /// sync each change, this may return a cached shard that has since been deleted. [`Records::put_in_place`] handles
+    /// that.
     pub(in crate::store) fn target_shard(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -86,7 +87,7 @@ impl Records {
             self.displace(tenant_epoch, place, shard)?;
             old = shard.stat(&canonical)?;
         }
-        // An open file's blocks are freed at its close, and so not under the kernel's lock for renames.
+        // Keep the replaced file open, so that its blocks are freed at the close, and not under the kernel's rename mutex.
         let _replaced = old.filter(|old| old.blocks > 0).map(|_| shard.open_known(&canonical));
         match rename_into(shard) {
             // The empty shard was pruned meanwhile to free space, so create it again.
@@ -100,7 +101,7 @@ impl Records {
         Ok(())
     }
 
-    /// Brings the part of its shard that a key's record will enter into the kernel's cache.
+    /// Looks a key's record up in its shard, so that the directory block is cached before a rename puts the record there.
     pub(in crate::store) fn read_target(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else { return Ok(()) };
         let _shard = self.shards.lock(tenant_epoch, [place.digest; 2]);

@@ -21,7 +21,7 @@ pub enum About {
     Removal(Scope),
     /// A recurring task, identified by the prefix of its message. The error is resolved when the task succeeds.
     Work(&'static str),
-    /// A tenant's declared limits, which are not in force. The error is resolved when they are, or when the file changes.
+    /// The tenants file declares limits for a tenant that cannot be applied. Resolved once they are, or the file changes.
     Misfit(Tenant),
 }
 
@@ -91,12 +91,12 @@ impl Errors {
         }
     }
 
-    /// Why a tenant's declared limits are not in force.
+    /// Why the limits that the tenants file declares for a tenant could not be applied, if they could not.
     pub(in crate::store) fn misfit(&self, tenant: &Tenant) -> Option<String> {
         Some(self.0.lock().by_subject.get(&About::Misfit(tenant.clone()))?.message.clone())
     }
 
-    /// Clears the misfit of one tenant, or of all.
+    /// Clears the error about declared limits that could not be applied: for one tenant, or for `None` for all tenants.
     pub(in crate::store) fn end_misfits(&self, tenant: Option<&Tenant>) {
         let subjects = &mut self.0.lock().by_subject;
         match tenant {
@@ -105,7 +105,7 @@ impl Errors {
         }
     }
 
-    /// Counts a request that failed with an error of the disk. Returns whether this errno is new, or new after a pause.
+    /// Counts a request that failed with a disk error. Returns whether this errno is the first of its kind in a while.
     pub(in crate::store) fn count_request_error(&self, errno: i32) -> bool {
         let mut errors = self.0.lock();
         let last = errors.of_requests.get(&errno).copied();

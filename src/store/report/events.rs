@@ -71,7 +71,7 @@ pub(crate) struct Eviction {
 /// A callback that receives the events for `.fencefs/events`. It must not block.
 pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
 
-/// The channels to the mount.
+/// The channels through which the store sends events to the mount.
 #[derive(Default)]
 pub(crate) struct Events {
     subscriber: Mutex<Option<mpsc::Sender<Event>>>,

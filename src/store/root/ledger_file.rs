@@ -27,7 +27,7 @@ pub(super) fn without_ledger(path: &Path) -> Error {
     )
 }
 
-/// Opens the ledger of a store, which has passed `ledger::look`. A new store gets one.
+/// Opens a store's ledger, or creates the ledger of a new store. An existing file must have passed `ledger::look_in_place`.
 pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<Arc<Database>> {
     match root.open_file(layout::LEDGER, false)? {
         Some(found) => disable_copy_on_write(root, &found),

@@ -11,7 +11,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// A durable file is synced each time it has grown by this much, so that no one sync takes long.
 const SYNCED_BYTES: usize = 256 << 20;
 
-/// Reads a small file; `None` if it is missing. The error of a failed read calls the file `shown`.
+/// Reads a small file; `None` if it is missing. `shown` is the file's name in the message of a read error.
 pub(in crate::store) fn read_root_file(root: &Dir, name: &str, shown: &str) -> Result<Option<Vec<u8>>> {
     let Some(mut file) = root.open_file(name, false)? else { return Ok(None) };
     let mut bytes = Vec::new();
@@ -31,7 +31,7 @@ pub(in crate::store) fn write_root_file(
     file.replace()
 }
 
-/// The name that the next content of a file has while it is written.
+/// The temporary name under which the new content of the file `name` is written.
 pub(in crate::store) fn unfinished_name(name: &str) -> String {
     format!("{name}.new")
 }
@@ -41,7 +41,7 @@ pub(in crate::store) fn unfinished_name(name: &str) -> String {
 pub(in crate::store) struct NewRootFile<'a> {
     root: &'a Dir,
     name: &'a str,
-    /// `None` once the file has its name.
+    /// The file's temporary name. `None` once the file has been renamed to `name`.
     temporary: Option<String>,
     file: File,
     buffer: Vec<u8>,
@@ -50,7 +50,7 @@ pub(in crate::store) struct NewRootFile<'a> {
 }
 
 impl<'a> NewRootFile<'a> {
-    /// With `is_durable`, the content and the name will survive a power loss.
+    /// Starts a new version of the file `name`. With `is_durable`, its content and its name will survive a power loss.
     pub(in crate::store) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
         let temporary = unfinished_name(name);
         root.unlink(&temporary)?;
@@ -70,7 +70,6 @@ impl<'a> NewRootFile<'a> {
         &self.file
     }
 
-    /// Appends `bytes`.
     pub(in crate::store) fn write(&mut self, bytes: &[u8]) -> Result<()> {
         if self.buffer.len() + bytes.len() < BUFFER_BYTES {
             self.buffer.extend_from_slice(bytes);
@@ -91,7 +90,7 @@ impl<'a> NewRootFile<'a> {
         Ok(())
     }
 
-    /// Gives the file its name.
+    /// Writes the buffered bytes, and renames the temporary file over the old file.
     pub(in crate::store) fn replace(mut self) -> Result<()> {
         self.write_buffer_and(&[])?;
         if self.is_durable {

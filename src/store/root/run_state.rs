@@ -21,7 +21,7 @@ pub(crate) struct RunState {
 }
 
 impl RunState {
-    /// Finds out whether the last daemon stopped cleanly. `has_mark` says that it left a checkpoint.
+    /// Finds out whether the last daemon stopped cleanly. `has_mark` means that the last daemon left a checkpoint.
     pub(in crate::store) fn open(data: &Dir, has_mark: bool) -> Result<Self> {
         let unclean = os::xattr_get(data, UNCLEAN_XATTR, 8)?.is_some();
         Ok(RunState {

@@ -87,7 +87,7 @@ impl StoreRoot {
         StoreRoot::lock_directory(path, check_removals)
     }
 
-    /// Like [`StoreRoot::lock`], for an existing directory that has no canonical path.
+    /// Like [`StoreRoot::lock`], for a stand-in's directory, which exists already and has no canonical path.
     pub(crate) fn lock_unmounted(path: PathBuf) -> Result<StoreRoot> {
         StoreRoot::lock_directory(path, refuse_unknown_removals)
     }
@@ -129,7 +129,7 @@ impl StoreRoot {
         Ok(decode(&text, root)?.storage_id)
     }
 
-    /// How a store, which may be in use, spreads its records. `None` if it has not been created yet.
+    /// Reads a store's layout of shard directories without locking the store. `None` if the store has not been created yet.
     pub(in crate::store) fn shards_of(root: &Path) -> Result<Option<Shards>> {
         let text = match Dir::open_root(root) {
             Err(e) if e.kind() == Kind::NotFound => None,
@@ -138,7 +138,7 @@ impl StoreRoot {
         text.map(|text| Ok(decode(&text, root)?.shards())).transpose()
     }
 
-    /// Fails if the disk of a store, which may be in use, takes no writes.
+    /// Writes a test block to the disk of a store, which may be in use. Fails if the disk reports an error.
     pub(crate) fn probe_disk(root: &Path) -> Result<()> {
         let probed = crate::store::disk::health::probe(&Dir::open_root(root)?);
         probed.map_err(|e| e.context(format!("the disk of {} has failed (repair it first)", root.display())))
@@ -155,7 +155,7 @@ impl StoreRoot {
         }
     }
 
-    /// The identity that the store was created with. [`StorageFile::identity`] is the one that its fleet knows.
+    /// The ID that the store was created with. Its fleet knows the store by [`StorageFile::identity`] instead.
     pub fn storage_id(&self) -> Uuid {
         self.ledger.storage()
     }
@@ -176,8 +176,8 @@ impl StoreRoot {
         self.dir.ensure_dir(layout::DATA, 0o700)
     }
 
-    /// Returns whether the filesystem takes the attributes that a start writes. Above a quota, XFS and btrfs
-    /// refuse every change but a deletion.
+    /// Returns whether the filesystem has room for the extended attributes that a start writes. Above a quota, XFS and
+    /// btrfs refuse every change but a deletion.
     pub(in crate::store) fn has_room_to_start(&self, data: &Dir) -> Result<bool> {
         let refuses_files = || data.create_unnamed_file().is_err_and(|e| e.is_full_disk());
         match self.spare.retry(|| require_xattrs(data, &self.path)) {

@@ -1,5 +1,5 @@
-//! Spreads computation over the processors, and keeps its order. The calling thread makes the jobs and takes their results,
-//! so it does all the I/O.
+//! Runs jobs on several threads, and returns their results in the order of the jobs. The calling thread creates the jobs
+//! and consumes the results, so it does all the I/O.
 
 use std::sync::mpsc;
 
@@ -8,17 +8,17 @@ use crate::error::{Error, Kind, Result};
 
 /// Fewer keys than this are not worth a thread.
 const FEWEST_KEYS: u64 = 1 << 14;
-/// The jobs that each thread has in hand or waiting.
+/// The most jobs that are given to one thread at a time, counting the job that it is running.
 const JOBS_AHEAD: usize = 2;
 
-/// How many threads should share the work on this many keys. 0 means only the calling one.
+/// How many threads to start for work on this many keys. 0 means that the calling thread does all the work.
 pub(in crate::store) fn threads_for(keys: u64) -> usize {
     let processors = || std::thread::available_parallelism().map_or(1, |n| n.get());
     if keys < FEWEST_KEYS { 0 } else { processors().min(limits::START_THREADS) }
 }
 
-/// Runs `work` on each job that `next_job` returns, on up to `threads` threads, and passes the results to `take` in the order
-/// of their jobs. The first error ends it.
+/// Runs `work` on each job that `next_job` returns, on up to `threads` threads, and passes the results to `take` in the
+/// order of their jobs. Stops at the first error, and returns it.
 pub(in crate::store) fn run<J: Send, T: Send>(
     threads: usize,
     mut next_job: impl FnMut() -> Result<Option<J>>,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// The length of a turn. The keeper has few chores, so each comes round again well within two seconds.
 const LENGTH: Duration = Duration::from_millis(100);
 
-/// A chore's time. The chore handles at least one key, and asks after each whether the turn is over.
+/// The time slice of one chore of the keeper. The chore handles at least one key, and checks the time after each key.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Turn {
     length: Duration,
@@ -17,7 +17,7 @@ impl Turn {
         Turn::of(LENGTH)
     }
 
-    /// The turn of a caller that has no other chore.
+    /// A turn without a time limit, for a caller that has no other chore to run.
     pub(in crate::store) fn endless() -> Turn {
         Turn::of(Duration::MAX)
     }

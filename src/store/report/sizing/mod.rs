@@ -1,7 +1,7 @@
 //! Estimates the hit ratio that other quotas would give. This file passes the store's operations to the estimator.
 //!
-//! Lock order: the estimator's lock may be taken while the index lock is held. No other lock is taken while the
-//! estimator's is held. The `sample_` methods take the locked index and unlock it first, since all requests wait for it.
+//! Lock order: the estimator's lock may be taken while the index lock is held. No other lock is taken while the estimator's
+//! is held. The `sample_` methods in `hits/sampling.rs` unlock the index first, since all requests wait for it.
 //!
 //! To get the estimates, the daemon simulates its eviction policy on a sample of at most 32,768 keys. The
 //! simulation takes up to 12 MiB of memory, and gives older traffic less and less weight.

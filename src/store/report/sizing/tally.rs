@@ -1,4 +1,4 @@
-//! The counts behind the estimates of the store or of one tenant.
+//! The counts of hits and misses from which the hit ratios of the store or of one tenant are estimated.
 
 use serde::{Deserialize, Serialize};
 
