@@ -67,10 +67,10 @@ pub fn read_sum(file: &File) -> Result<(u64, u64)> {
 /// The running checksum of a value that is written through the daemon. It is valid while the writes are
 /// sequential.
 #[derive(Default)]
-pub struct StreamingChecksum(Mutex<Passed>);
+pub struct StreamingChecksum(Mutex<HashedPrefix>);
 
 #[derive(Default)]
-struct Passed {
+struct HashedPrefix {
     hasher: Xxh3,
     bytes: u64,
     is_invalid: bool,
@@ -99,7 +99,7 @@ impl StreamingChecksum {
     pub fn cut(&self, size_bytes: u64) {
         let mut passed = self.0.lock();
         if size_bytes == 0 {
-            *passed = Passed::default();
+            *passed = HashedPrefix::default();
         } else if size_bytes != passed.bytes {
             passed.is_invalid = true;
         }

@@ -90,7 +90,7 @@ pub(crate) struct DiskStatus {
 pub(in crate::store) struct ErrorCount(u64);
 
 #[derive(Default)]
-struct State {
+struct HealthState {
     failure: Option<DiskFailure>,
     loss: Option<WriteLoss>,
     /// The values whose own file has had a write error, until they are deleted.
@@ -101,12 +101,12 @@ struct State {
     checked_at: Option<Instant>,
 }
 
-tables!(State { damaged });
+tables!(HealthState { damaged });
 
 /// Tracks whether the disk works. The atomic flags mirror `state`, so that a request on a sound disk takes no lock.
 #[derive(Default)]
 pub(in crate::store) struct Health {
-    state: Mutex<State>,
+    state: Mutex<HealthState>,
     /// Set if this store is the stand-in for a store that is being opened (`store/stand_in/`).
     pub(in crate::store) opening: OnceLock<OpeningStore>,
     /// Set if the store stands in for a drive that cannot serve.
@@ -181,7 +181,7 @@ impl Health {
         self.fail_and(cause, |state| state.loss = Some(WriteLoss::default()));
     }
 
-    fn fail_and(&self, cause: &Error, change: impl FnOnce(&mut State)) {
+    fn fail_and(&self, cause: &Error, change: impl FnOnce(&mut HealthState)) {
         let is_new = self.update(|state| {
             state.errors.0 += 1;
             change(state);
@@ -282,7 +282,7 @@ impl Health {
         }
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut HealthState) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
         self.has_ever_failed.store(state.failures > 0, Ordering::SeqCst);

@@ -67,7 +67,7 @@ pub(crate) struct Horizon {
     /// Values were published since the last sync.
     behind: AtomicBool,
     /// The sequence number of the last sync that succeeded.
-    moved: Mutex<u64>,
+    last_success: Mutex<u64>,
     /// The number of syncs that have begun.
     begun: AtomicU64,
     /// The data directory, opened for these syncs alone. The kernel reports a writeback error once to each open file, so
@@ -128,7 +128,7 @@ impl Horizon {
             is_copy,
             follows_write_error,
             behind: AtomicBool::new(unclean),
-            moved: Mutex::new(0),
+            last_success: Mutex::new(0),
             begun: AtomicU64::new(0),
             synced_dir,
         })
@@ -172,7 +172,7 @@ impl Horizon {
 
     #[cfg(test)]
     pub(in crate::store) fn last_sync(&self) -> u64 {
-        *self.moved.lock()
+        *self.last_success.lock()
     }
 
     /// Stores the horizon that fits this daemon's durability mode. Called once the store is recovered.
@@ -284,12 +284,12 @@ impl Horizon {
     /// one. Fails after a writeback error, until the values that may be damaged are deleted.
     pub(crate) fn sync_names(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
-        let mut moved = self.moved.lock();
-        if *moved > before {
+        let mut last_success = self.last_success.lock();
+        if *last_success > before {
             return Ok(());
         }
         let last = Some(self.times.lock().next).filter(|last| *last != ALL);
-        self.sync_up_to(&mut moved, last.unwrap_or_default().max(self.present()))
+        self.sync_up_to(&mut last_success, last.unwrap_or_default().max(self.next_horizon()))
     }
 
     /// Returns whether the clock was set back by more than the time between two syncs.
@@ -309,18 +309,18 @@ impl Horizon {
         }
         drop(newest);
         flag(Timespec::now())?;
-        self.sync_up_to(&mut self.moved.lock(), self.present())
+        self.sync_up_to(&mut self.last_success.lock(), self.next_horizon())
     }
 
     /// The clock's time, or a later time if that is needed to cover all values published since [`Horizon::move_back`].
-    fn present(&self) -> Timespec {
+    fn next_horizon(&self) -> Timespec {
         let newest = *self.newest.lock();
         let now = Timespec::now();
         if newest < now { now } else { Timespec { sec: newest.sec.saturating_add(1), nsec: 0 } }
     }
 
-    /// Syncs the filesystem, and then stores the horizon `at`. The caller holds `moved`.
-    fn sync_up_to(&self, moved: &mut u64, at: Timespec) -> Result<()> {
+    /// Syncs the filesystem, and then stores the horizon `at`. The caller holds `last_success`.
+    fn sync_up_to(&self, last_success: &mut u64, at: Timespec) -> Result<()> {
         if self.disk.health().has_loss() {
             self.store_write_error();
             return Err(write_loss());
@@ -336,7 +336,7 @@ impl Horizon {
         drop(times);
         let done = self.sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
-            Ok(()) => *moved = number,
+            Ok(()) => *last_success = number,
             Err(_) => self.behind.store(true, Ordering::Relaxed),
         }
         done
@@ -345,7 +345,7 @@ impl Horizon {
     /// Syncs the filesystem of a disk that has failed. If that succeeds and there was no error after `known`, the disk
     /// counts as working again. Returns whether that ended a failure.
     pub(in crate::store) fn recover(&self, known: ErrorCount) -> bool {
-        let _moved = self.moved.lock();
+        let _no_other_sync = self.last_success.lock();
         let now = Timespec::now();
         if self.disk.health().has_loss() {
             self.store_write_error();
@@ -361,7 +361,7 @@ impl Horizon {
         self.disk.health().recover(known, now)
     }
 
-    /// Syncs the filesystem. On an error, marks the disk as failed and tells the next start. The caller holds `moved`.
+    /// Syncs the filesystem. If that fails, marks the disk failed and tells the next start. The caller holds `last_success`.
     fn sync_filesystem(&self) -> Result<()> {
         self.synced_dir.sync_filesystem().inspect_err(|e| {
             self.disk.health().fail_with_loss(e);
@@ -370,7 +370,7 @@ impl Horizon {
     }
 
     /// Tells the next start of a writeback error. The attribute need not reach the disk: if it does not, the page cache
-    /// is lost before that start, which then deletes recent values as after a power loss. The caller holds `moved`.
+    /// is lost before that start, which then deletes recent values as after a power loss. The caller holds `last_success`.
     fn store_write_error(&self) {
         let Some(at) = self.times.lock().noted.filter(|at| *at != ALL) else { return };
         if let Err(e) = self.write_attribute(at, WRITE_ERROR) {

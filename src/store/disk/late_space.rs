@@ -17,7 +17,7 @@ const COMING_FOR: Duration = Duration::from_millis(500);
 
 /// The bytes that were evicted in one period of [`COMING_FOR`].
 #[derive(Debug, Clone, Copy)]
-struct Period {
+struct EvictionPeriod {
     begun: Instant,
     bytes: u64,
 }
@@ -31,7 +31,7 @@ pub(in crate::store) struct LateSpace {
     written_bytes: AtomicU64,
     synced_at: Mutex<Option<Instant>>,
     /// The last two periods with evictions, the newer first.
-    periods: Mutex<[Option<Period>; 2]>,
+    periods: Mutex<[Option<EvictionPeriod>; 2]>,
 }
 
 impl LateSpace {
@@ -55,7 +55,7 @@ impl LateSpace {
         let mut periods = self.periods.lock();
         match &mut periods[0] {
             Some(period) if now < period.begun + COMING_FOR => period.bytes += bytes,
-            _ => *periods = [Some(Period { begun: now, bytes }), periods[0]],
+            _ => *periods = [Some(EvictionPeriod { begun: now, bytes }), periods[0]],
         }
     }
 

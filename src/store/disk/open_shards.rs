@@ -37,25 +37,25 @@ impl ShardId {
 }
 
 #[derive(Default)]
-pub(in crate::store) struct OpenShards(Mutex<Option<Kept>>);
+pub(in crate::store) struct OpenShards(Mutex<Option<CachedShards>>);
 
 tables!(OpenShards { 0 });
 
-struct Kept {
+struct CachedShards {
     dirs: HashMap<ShardId, Arc<Dir>>,
     most: usize,
     since: Instant,
 }
 
-tables!(Kept { dirs });
+tables!(CachedShards { dirs });
 
-impl Kept {
-    fn new() -> Kept {
+impl CachedShards {
+    fn new() -> CachedShards {
         // If the descriptor limit is low, cache nothing and leave the descriptors for clients' files. A smaller
         // cache, with only some of a tenant's shards, would rarely hit.
         let limit = descriptor_limit();
         let most = if limit < limits::DESCRIPTORS_FOR_OPEN_SHARDS { 0 } else { limits::OPEN_SHARDS };
-        Kept { dirs: HashMap::new(), most, since: Instant::now() }
+        CachedShards { dirs: HashMap::new(), most, since: Instant::now() }
     }
 }
 
@@ -79,7 +79,7 @@ impl OpenShards {
     pub(in crate::store) fn keep(&self, id: ShardId, dir: Dir) -> Arc<Dir> {
         let dir = Arc::new(dir);
         let mut kept = self.0.lock();
-        let Kept { dirs, most, .. } = kept.get_or_insert_with(Kept::new);
+        let CachedShards { dirs, most, .. } = kept.get_or_insert_with(CachedShards::new);
         let deleted = (dirs.len() < *most).then(|| dirs.insert(id, Arc::clone(&dir)));
         // Unlock first: the last close of a deleted directory does disk I/O.
         drop(kept);
@@ -126,7 +126,7 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let top = Dir::open_root(top.path()).unwrap();
         let since = Instant::now();
-        let shards = OpenShards(Mutex::new(Some(Kept { dirs: HashMap::new(), most: 2, since })));
+        let shards = OpenShards(Mutex::new(Some(CachedShards { dirs: HashMap::new(), most: 2, since })));
         let id = |shard| ShardId { tenant: 0, epoch: Epoch(0), shard };
         let open = || [0, 1, 2].map(|n| shards.get(id(n)).unwrap().is_some());
         for n in 0..3 {

@@ -20,14 +20,14 @@ const QUARANTINE_BYTES: u64 = 128 << 10;
 
 /// The spare blocks of one store.
 #[derive(Debug, Default, Clone)]
-pub(in crate::store) struct Spare(Option<Arc<Mutex<State>>>);
+pub(in crate::store) struct Spare(Option<Arc<Mutex<SpareFile>>>);
 
 // This keeps the public type `legacy::Tree`, which contains a `Spare`, unwind-safe. The state is still valid after
 // a panic: at worst the spare blocks are not allocated again.
 impl std::panic::UnwindSafe for Spare {}
 
 #[derive(Debug)]
-struct State {
+struct SpareFile {
     file: File,
     /// The number of operations that are using the released blocks.
     users: usize,
@@ -51,7 +51,7 @@ impl Spare {
                 created => created?,
             },
         };
-        let state = State { file, users: 0, is_complete: false, is_only_for_quarantine };
+        let state = SpareFile { file, users: 0, is_complete: false, is_only_for_quarantine };
         let spare = Spare(Some(Arc::new(Mutex::new(state))));
         spare.refill();
         Ok(spare)
@@ -68,7 +68,7 @@ impl Spare {
         self.retry_if(|_| true, run)
     }
 
-    fn retry_if<T>(&self, may_release: fn(&State) -> bool, mut run: impl FnMut() -> Result<T>) -> Result<T> {
+    fn retry_if<T>(&self, may_release: fn(&SpareFile) -> bool, mut run: impl FnMut() -> Result<T>) -> Result<T> {
         let first = run();
         let is_full = first.as_ref().is_err_and(|e| e.is_full_disk());
         let Some(shared) = self.0.as_ref().filter(|_| is_full) else { return first };

@@ -20,11 +20,11 @@ use crate::sync::Mutex;
 #[derive(Debug)]
 pub struct Evidence {
     shards: Shards,
-    known: Mutex<Known>,
+    known: Mutex<ProvenSums>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ProvenSums {
     /// The sum of each group that has records.
     sums: HashMap<u16, u64>,
     /// For each shard, its directory's ctime (in nanoseconds) as of the last listing that found only proven records.
@@ -36,7 +36,7 @@ struct Known {
     in_use: bool,
 }
 
-impl Known {
+impl ProvenSums {
     fn sum(&self, group: u16) -> u64 {
         self.sums.get(&group).copied().unwrap_or(0)
     }
@@ -102,7 +102,7 @@ fn group_of(digest: Digest) -> u16 {
 }
 
 /// Hashes a record's name and inode into its term of the group's sum.
-fn part(digest: Digest, inode: u64) -> u64 {
+fn record_term(digest: Digest, inode: u64) -> u64 {
     let mixed = |n: u64| (n ^ (n >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed(mixed(mixed(digest.low()) ^ digest.high()) ^ inode)
 }
@@ -124,12 +124,12 @@ impl Evidence {
 
     /// Adds a record that this daemon has written or validated.
     pub(in crate::store) fn add(&self, digest: Digest, inode: u64) {
-        self.change(digest, |sum| sum.wrapping_add(part(digest, inode)));
+        self.change(digest, |sum| sum.wrapping_add(record_term(digest, inode)));
     }
 
     /// Subtracts a record that was unlinked or moved away.
     pub(in crate::store) fn take(&self, digest: Digest, inode: u64) {
-        self.change(digest, |sum| sum.wrapping_sub(part(digest, inode)));
+        self.change(digest, |sum| sum.wrapping_sub(record_term(digest, inode)));
     }
 
     /// The numbers of the groups in `shard`. A group is the records whose digests share their first 16 bits; the evidence keeps
@@ -163,7 +163,7 @@ impl Evidence {
         for entry in entries {
             match listed.group_of(entry) {
                 Some((group, digest)) => {
-                    listed.sums[group] = listed.sums[group].wrapping_add(part(digest, entry.inode));
+                    listed.sums[group] = listed.sums[group].wrapping_add(record_term(digest, entry.inode));
                 }
                 None => listed.has_others = true,
             }

@@ -21,7 +21,7 @@ struct FenceState {
 enum Gate {
     Open,
     /// Closed briefly by `Fence::hold`, not by a removal.
-    Held,
+    Paused,
     /// Closed by a removal, which will open it under this epoch.
     Closed(Epoch),
 }
@@ -67,7 +67,7 @@ impl Fence {
     pub fn closed_towards(&self) -> Option<Epoch> {
         match self.state.lock().gate {
             Gate::Closed(next) => Some(next),
-            Gate::Open | Gate::Held => None,
+            Gate::Open | Gate::Paused => None,
         }
     }
 
@@ -109,7 +109,7 @@ impl Fence {
         let mut state = self.state.lock();
         state.gate = match state.gate {
             Gate::Closed(other) => Gate::Closed(next.max(other)),
-            Gate::Open | Gate::Held => Gate::Closed(next),
+            Gate::Open | Gate::Paused => Gate::Closed(next),
         };
     }
 
@@ -129,7 +129,7 @@ impl Fence {
         if state.gate != Gate::Open {
             return Err(busy());
         }
-        state.gate = Gate::Held;
+        state.gate = Gate::Paused;
         drop(state);
         self.drain();
         Ok(())
@@ -138,7 +138,7 @@ impl Fence {
     /// Ends [`Fence::hold`], unless a removal has closed the fence meanwhile.
     pub fn unhold(&self) {
         let mut state = self.state.lock();
-        if state.gate == Gate::Held {
+        if state.gate == Gate::Paused {
             state.gate = Gate::Open;
         }
     }

@@ -24,7 +24,7 @@ pub struct Relocation(Mutex<Option<Plan>>);
 pub(in crate::store) struct Plan {
     rename: DirectoryRename,
     /// The remaining moves, each with its records. The first is the *current* move.
-    moves: Vec<(Move, Followers)>,
+    moves: Vec<(Move, RecordsToMove)>,
     /// How many records the rename gives a longer key. Each may need one more block.
     lengthened: u64,
     /// The obsolete records that the current move will overwrite, by the digest of the key whose record replaces each.
@@ -43,7 +43,7 @@ pub(in crate::store) struct Surplus {
 
 /// The records that one step of a directory rename has yet to move. Maps the digest of each record's final key to that
 /// key and the record's kind.
-type Followers = BTreeMap<Digest, (Key, RecordKind)>;
+type RecordsToMove = BTreeMap<Digest, (Key, RecordKind)>;
 
 /// Where a record is stored while a directory rename has not yet moved it to the key that the index has for it.
 pub(in crate::store) struct Route {
@@ -59,7 +59,7 @@ pub(in crate::store) struct Route {
 impl Plan {
     /// Creates the plan for `rename`, with no records yet.
     pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
-        let moves = rename.moves()?.into_iter().map(|one| (one, Followers::new())).collect();
+        let moves = rename.moves()?.into_iter().map(|one| (one, RecordsToMove::new())).collect();
         Ok(Plan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
     }
 

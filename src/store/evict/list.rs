@@ -51,15 +51,15 @@ pub(super) enum Position {
 /// A slot's links to its two neighbours, and the policy's data for the slot. Packed, because every key has one.
 #[derive(Clone, Copy)]
 #[repr(C, packed(2))]
-struct Entry<T: Copy> {
+struct LinkEntry<T: Copy> {
     colder: Slot,
     hotter: Slot,
     value: T,
 }
 
-impl<T: Copy + Default> Default for Entry<T> {
+impl<T: Copy + Default> Default for LinkEntry<T> {
     fn default() -> Self {
-        Entry { colder: NIL, hotter: ABSENT, value: T::default() }
+        LinkEntry { colder: NIL, hotter: ABSENT, value: T::default() }
     }
 }
 
@@ -77,7 +77,7 @@ pub struct Walk {
 pub(super) struct Links<T: Copy> {
     // INVARIANT: following `hotter` from a list's cold end visits each of its slots once and ends at its hot end.
     // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `ABSENT`.
-    entries: Sparse<Entry<T>>,
+    entries: Sparse<LinkEntry<T>>,
     len: usize,
     /// The cursors of the walks in progress.
     cursors: Vec<Arc<AtomicU32>>,
@@ -91,7 +91,7 @@ impl<T: Copy + Default> Links<T> {
         self.len
     }
 
-    fn entry(&self, slot: Slot) -> Option<&Entry<T>> {
+    fn entry(&self, slot: Slot) -> Option<&LinkEntry<T>> {
         self.entries.get(slot as usize).filter(|e| e.hotter != ABSENT)
     }
 
@@ -113,7 +113,7 @@ impl<T: Copy + Default> Links<T> {
             Position::HotEnd => (list.hot, NIL),
             Position::ColderThan(hotter) => (self.entries.at_mut(hotter as usize).colder, hotter),
         };
-        *self.entries.at_mut(slot as usize) = Entry { colder, hotter, value };
+        *self.entries.at_mut(slot as usize) = LinkEntry { colder, hotter, value };
         match colder {
             NIL => list.cold = slot,
             colder => self.entries.at_mut(colder as usize).hotter = slot,
@@ -127,7 +127,7 @@ impl<T: Copy + Default> Links<T> {
 
     /// Removes a slot from its list. A slot that is in no list is ignored.
     pub(super) fn unlink(&mut self, list: &mut List, slot: Slot) {
-        let Some(&Entry { colder, hotter, .. }) = self.entry(slot) else { return };
+        let Some(&LinkEntry { colder, hotter, .. }) = self.entry(slot) else { return };
         match colder {
             NIL => list.cold = hotter,
             colder => self.entries.at_mut(colder as usize).hotter = hotter,
@@ -196,7 +196,7 @@ impl<T: Copy + Default> Links<T> {
                 continue;
             };
             let mut at = cursor.load(Ordering::Relaxed);
-            while let Some(&Entry { hotter, value, .. }) = self.entry(at) {
+            while let Some(&LinkEntry { hotter, value, .. }) = self.entry(at) {
                 if most == 0 {
                     cursor.store(at, Ordering::Relaxed);
                     return false;

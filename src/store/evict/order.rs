@@ -213,7 +213,7 @@ impl Order {
     pub fn hold_young(&mut self, slot: Slot) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
-            self.young.hold(slot, heat);
+            self.young.park(slot, heat);
         }
     }
 
@@ -259,7 +259,7 @@ impl Order {
 
     /// Puts a key back into the policy if it was taken out, either for its tenant's reserve or for being young.
     fn return_to_policy(&mut self, slot: Slot) {
-        if let Some(heat) = self.protected.take(slot).or_else(|| self.young.release(slot)) {
+        if let Some(heat) = self.protected.take(slot).or_else(|| self.young.unpark(slot)) {
             self.policy.restore(slot, heat);
         }
     }
@@ -316,7 +316,7 @@ impl Order {
     }
 
     pub(in crate::store) fn contains(&self, slot: Slot) -> bool {
-        self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_held(slot)
+        self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_parked(slot)
     }
 
     /// Appends about `most` further slots of a walk to `found`, and returns whether the walk has ended. Restoring the
@@ -330,7 +330,7 @@ impl Order {
         walk.is_in_policy = walk.is_in_policy || self.protected.walk(&mut walk.protected, most, found);
         let has_ended = walk.is_in_policy && self.policy.walk(&mut walk.policy, most, found);
         if has_ended {
-            found.extend(self.young.all_held());
+            found.extend(self.young.all_parked());
         }
         has_ended
     }
@@ -344,7 +344,7 @@ impl Order {
     pub fn all_later(&self) -> Later {
         let mut all = self.protected.all();
         let rest = self.policy.order_later();
-        let young = self.young.all_held();
+        let young = self.young.all_parked();
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {
@@ -365,7 +365,7 @@ impl Order {
 
     /// The number of slots in the order.
     pub fn len(&self) -> usize {
-        self.policy.len() + self.protected.len() + self.young.held_len()
+        self.policy.len() + self.protected.len() + self.young.parked_len()
     }
 
     /// Whether the order has no slots.

@@ -66,14 +66,14 @@ pub(super) struct Access {
 }
 
 impl Access {
-    fn client(&self) -> Client {
-        Client { process: self.by.opener.process(), tenant: self.tenant.number }
+    fn client(&self) -> RunOwner {
+        RunOwner { process: self.by.opener.process(), tenant: self.tenant.number }
     }
 }
 
 /// The process and tenant that a run belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Client {
+struct RunOwner {
     process: u32,
     tenant: u32,
 }
@@ -119,7 +119,7 @@ impl Run {
 /// The current run of each process in each tenant.
 #[derive(Default)]
 pub(super) struct Runs {
-    runs: HashMap<Client, Run>,
+    runs: HashMap<RunOwner, Run>,
     /// How many keys have been placed in the eviction order so far. The age of a run is measured by this count.
     clock: u64,
 }

@@ -50,7 +50,7 @@ type Position = (Youth, u64);
 
 /// The eviction state of a key written too recently to be a normal victim.
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+struct YoungEntry {
     position: Position,
     tenant: u32,
     since: Instant,
@@ -58,17 +58,17 @@ struct Entry {
     after: Option<NodeId>,
     /// Set while the key is taken out of the eviction policy, so that searches for a victim need not step over it. Holds
     /// the key's rank in the policy, and a sequence number that orders such keys by when they were taken out.
-    held: Option<(Heat, u64)>,
+    parked: Option<(Heat, u64)>,
 }
 
 /// The recently closed keys. INVARIANT: each is once in `all` and once in its tenant's queue, under its position.
 #[derive(Debug, Default)]
 pub(super) struct YoungKeys {
-    entries: SplitMap<Slot, Entry>,
+    entries: SplitMap<Slot, YoungEntry>,
     all: BTreeMap<Position, Slot>,
     by_tenant: HashMap<u32, BTreeMap<Position, Slot>>,
     last_sequence: u64,
-    held: usize,
+    parked: usize,
 }
 
 tables!(YoungKeys { entries, all, by_tenant });
@@ -85,7 +85,7 @@ impl YoungKeys {
         self.remove(slot);
         self.last_sequence += 1;
         let position = (youth, self.last_sequence);
-        self.entries.insert(slot, Entry { position, tenant, since: now, after, held: None });
+        self.entries.insert(slot, YoungEntry { position, tenant, since: now, after, parked: None });
         self.all.insert(position, slot);
         self.by_tenant.entry(tenant).or_default().insert(position, slot);
     }
@@ -98,7 +98,7 @@ impl YoungKeys {
     /// Makes a key no longer young. If the key had been taken out of the policy, returns what is needed to put it back:
     /// its rank and its predecessor in its run.
     pub(super) fn remove(&mut self, slot: Slot) -> Option<(Heat, Option<NodeId>)> {
-        let Entry { position, tenant, after, held, .. } = self.entries.remove(&slot)?;
+        let YoungEntry { position, tenant, after, parked, .. } = self.entries.remove(&slot)?;
         self.all.remove(&position);
         if let Some(queue) = self.by_tenant.get_mut(&tenant) {
             queue.remove(&position);
@@ -106,8 +106,8 @@ impl YoungKeys {
                 self.by_tenant.remove(&tenant);
             }
         }
-        self.held -= usize::from(held.is_some());
-        Some((held?.0, after))
+        self.parked -= usize::from(parked.is_some());
+        Some((parked?.0, after))
     }
 
     pub(super) fn contains(&self, slot: Slot) -> bool {
@@ -115,8 +115,8 @@ impl YoungKeys {
     }
 
     /// Whether a young key is out of the policy.
-    pub(super) fn is_held(&self, slot: Slot) -> bool {
-        self.entries.get(&slot).is_some_and(|entry| entry.held.is_some())
+    pub(super) fn is_parked(&self, slot: Slot) -> bool {
+        self.entries.get(&slot).is_some_and(|entry| entry.parked.is_some())
     }
 
     /// Whether a key became young within the last [`limits::YOUNG`]. `contains` can stay true for longer, because old
@@ -126,18 +126,18 @@ impl YoungKeys {
     }
 
     /// Notes that a young key was taken out of the policy.
-    pub(super) fn hold(&mut self, slot: Slot, heat: Heat) {
+    pub(super) fn park(&mut self, slot: Slot, heat: Heat) {
         if let Some(entry) = self.entries.get_mut(&slot) {
             self.last_sequence += 1;
-            self.held += usize::from(entry.held.replace((heat, self.last_sequence)).is_none());
+            self.parked += usize::from(entry.parked.replace((heat, self.last_sequence)).is_none());
         }
     }
 
     /// Notes that a young key returns to the policy; it stays young. Returns its saved rank, or `None` if it was not
     /// taken out.
-    pub(super) fn release(&mut self, slot: Slot) -> Option<Heat> {
-        let (heat, _) = self.entries.get_mut(&slot)?.held.take()?;
-        self.held -= 1;
+    pub(super) fn unpark(&mut self, slot: Slot) -> Option<Heat> {
+        let (heat, _) = self.entries.get_mut(&slot)?.parked.take()?;
+        self.parked -= 1;
         Some(heat)
     }
 
@@ -149,7 +149,7 @@ impl YoungKeys {
             self.entries.get(slot).map(|entry| (*slot, entry))
         };
         let first = |queue| first_from(queue, Youth::Closed);
-        let is_old = |(_, entry): &(Slot, &Entry)| {
+        let is_old = |(_, entry): &(Slot, &YoungEntry)| {
             let (youth, _) = entry.position;
             now.saturating_duration_since(entry.since) > youth.lasts()
         };
@@ -173,19 +173,19 @@ impl YoungKeys {
     }
 
     /// The young keys that are out of the policy, in the order in which they were taken out.
-    pub(super) fn all_held(&self) -> Vec<(Slot, Heat)> {
-        if self.held == 0 {
+    pub(super) fn all_parked(&self) -> Vec<(Slot, Heat)> {
+        if self.parked == 0 {
             return Vec::new();
         }
-        let held = self.entries.iter().filter_map(|(slot, entry)| Some((entry.held?, *slot)));
-        let mut held: Vec<_> = held.map(|((heat, met), slot)| (met, slot, heat)).collect();
-        held.sort_unstable_by_key(|(met, ..)| *met);
-        held.into_iter().map(|(_, slot, heat)| (slot, heat)).collect()
+        let parked = self.entries.iter().filter_map(|(slot, entry)| Some((entry.parked?, *slot)));
+        let mut parked: Vec<_> = parked.map(|((heat, met), slot)| (met, slot, heat)).collect();
+        parked.sort_unstable_by_key(|(met, ..)| *met);
+        parked.into_iter().map(|(_, slot, heat)| (slot, heat)).collect()
     }
 
     /// The number of young keys that are out of the policy.
-    pub(super) fn held_len(&self) -> usize {
-        self.held
+    pub(super) fn parked_len(&self) -> usize {
+        self.parked
     }
 }
 
@@ -254,12 +254,12 @@ mod tests {
         let heat = Heat::new(1, 3);
         young.insert(1, 1, Youth::Closed, Some(NodeId(8)), now);
         young.insert(2, 1, Youth::Closed, None, now);
-        young.hold(1, heat);
-        young.hold(6, heat);
-        assert_eq!((young.all_held(), young.held_len()), (vec![(1, heat)], 1));
-        assert_eq!((young.release(1), young.release(1), young.contains(1)), (Some(heat), None, true));
-        young.hold(1, heat);
+        young.park(1, heat);
+        young.park(6, heat);
+        assert_eq!((young.all_parked(), young.parked_len()), (vec![(1, heat)], 1));
+        assert_eq!((young.unpark(1), young.unpark(1), young.contains(1)), (Some(heat), None, true));
+        young.park(1, heat);
         assert_eq!((young.remove(1), young.remove(1)), (Some((heat, Some(NodeId(8)))), None));
-        assert_eq!((young.remove(2), young.held_len()), (None, 0));
+        assert_eq!((young.remove(2), young.parked_len()), (None, 0));
     }
 }

@@ -15,7 +15,7 @@ use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
 /// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key of the same
 /// run. Node `id` must be linked, unpinned and in that tenant.
-fn may_lead(nodes: &Nodes, tenant: u32, id: NodeId) -> bool {
+fn may_precede_in_run(nodes: &Nodes, tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
 }
@@ -39,10 +39,10 @@ impl Index {
     }
 
     /// Returns the eviction order, together with the closure that its methods take as `is_linked`. The closure calls
-    /// [`may_lead`] for `tenant`.
+    /// [`may_precede_in_run`] for `tenant`.
     fn order_and_links(&mut self, tenant: u32) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
-        (&mut self.order, move |id| may_lead(nodes, tenant, id))
+        (&mut self.order, move |id| may_precede_in_run(nodes, tenant, id))
     }
 
     /// The number and the key count of a node's tenant, for the eviction order.
@@ -51,7 +51,7 @@ impl Index {
         Tenant { number, keys: self.tenants.get(number as usize).map_or(0, |t| t.usage.keys as usize) }
     }
 
-    fn by(&self, id: NodeId, opener: Option<Opener>) -> Option<Use> {
+    fn use_by(&self, id: NodeId, opener: Option<Opener>) -> Option<Use> {
         let directory = self.at(id.slot()).parent;
         opener.map(|opener| Use { opener, directory, at: Instant::now() })
     }
@@ -71,7 +71,7 @@ impl Index {
 
     /// Tells the eviction order that a value was opened or touched.
     pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
-        let by = self.by(id, opener);
+        let by = self.use_by(id, opener);
         let tenant = self.order_tenant(id);
         let (order, is_linked) = self.order_and_links(tenant.number);
         order.opened_in(tenant, id, by, is_linked);
@@ -80,7 +80,7 @@ impl Index {
     /// Tells the eviction order that a value has got its name, by a link or a rename.
     pub fn published(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let by = self.by(id, opener);
+            let by = self.use_by(id, opener);
             let key = self.key_hash(id.slot());
             let tenant = self.order_tenant(id);
             let (order, is_linked) = self.order_and_links(tenant.number);
@@ -92,7 +92,7 @@ impl Index {
     /// Tells the eviction order that a value was just closed, and may be renamed next.
     pub(in crate::store) fn finished(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let by = self.by(id, opener);
+            let by = self.use_by(id, opener);
             let key = self.key_hash(id.slot());
             let tenant = self.order_tenant(id);
             let (order, is_linked) = self.order_and_links(tenant.number);
@@ -104,7 +104,7 @@ impl Index {
             self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
             // Let up to two keys stop being young at each close, so that they do not pile up while nothing is evicted.
             let nodes = &self.nodes;
-            self.order.grow_up_some(None, u64::MAX, 2, |tenant, id| may_lead(nodes, tenant, id));
+            self.order.grow_up_some(None, u64::MAX, 2, |tenant, id| may_precede_in_run(nodes, tenant, id));
         }
     }
 
@@ -116,6 +116,6 @@ impl Index {
             .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
         let nodes = &self.nodes;
         self.order
-            .grow_up_some(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| may_lead(nodes, tenant, id))
+            .grow_up_some(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| may_precede_in_run(nodes, tenant, id))
     }
 }

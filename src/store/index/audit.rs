@@ -17,7 +17,7 @@ use crate::tables::Chunked;
 
 /// A tenant's totals, recomputed from its nodes.
 #[derive(Default, Clone, Copy)]
-pub(super) struct Sum {
+pub(super) struct TenantSums {
     pub(super) usage: Usage,
     pub(super) keys_with_bytes: u64,
     pub(super) pinned_bytes: u64,
@@ -26,7 +26,7 @@ pub(super) struct Sum {
 /// Totals over the linked nodes below the root.
 #[derive(Default)]
 pub(in crate::store) struct Sums {
-    pub(super) tenants: HashMap<u32, Sum>,
+    pub(super) tenants: HashMap<u32, TenantSums>,
     /// The values in the attached directory.
     pub(super) served: Usage,
     /// The number of nodes that should be in the index's table of names.

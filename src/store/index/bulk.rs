@@ -43,7 +43,7 @@ pub(in crate::store) struct SavedNode<'a> {
 
 /// An entry's place in its directory's listing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
+struct ListingPosition {
     dir: Slot,
     cookie: u64,
     entry: Slot,
@@ -51,16 +51,16 @@ struct Position {
 
 /// The totals of the nodes that a bulk load adds for one tenant.
 #[derive(Default, Clone, Copy)]
-struct Totals {
+struct TenantTotals {
     nodes: u32,
     usage: Usage,
     keys_with_bytes: u64,
     pinned_bytes: u64,
 }
 
-impl Totals {
+impl TenantTotals {
     /// Adds `more`. Byte counts saturate, since the nodes may come from a damaged file; `finish` then rejects the totals.
-    fn add(&mut self, more: Totals) {
+    fn add(&mut self, more: TenantTotals) {
         self.nodes += more.nodes;
         self.usage.keys += more.usage.keys;
         self.keys_with_bytes += more.keys_with_bytes;
@@ -71,13 +71,13 @@ impl Totals {
 
 /// The facts about the new nodes from which [`BulkLoad::finish`] builds the table of names, the listings and the totals.
 #[derive(Default)]
-struct Notes {
+struct LoadNotes {
     /// The hash of each node's name, in the order of their slots.
     hashes: Vec<u64>,
-    positions: Vec<Position>,
+    positions: Vec<ListingPosition>,
     directories: Vec<Slot>,
     temporary_files: Vec<Slot>,
-    totals: HashMap<u32, Totals>,
+    totals: HashMap<u32, TenantTotals>,
 }
 
 /// Hands out the slots for the nodes of a bulk load, group by group.
@@ -107,7 +107,7 @@ impl Slots {
         let first = std::mem::replace(&mut self.group_from, self.next);
         let slots = first as Slot..self.next as Slot;
         let hasher = self.hasher.clone();
-        Group { slots, hasher, nodes: Vec::new(), keys: Vec::new(), notes: Notes::default() }
+        Group { slots, hasher, nodes: Vec::new(), keys: Vec::new(), notes: LoadNotes::default() }
     }
 }
 
@@ -117,7 +117,7 @@ pub(in crate::store) struct Group {
     hasher: DefaultHashBuilder,
     nodes: Vec<Node>,
     keys: Vec<(Slot, Heat)>,
-    notes: Notes,
+    notes: LoadNotes,
 }
 
 impl Group {
@@ -130,7 +130,7 @@ impl Group {
         let slot = self.slots.start + self.nodes.len() as Slot;
         let notes = &mut self.notes;
         notes.hashes.push(self.hasher.hash_one((parent.node.slot(), name)));
-        notes.positions.push(Position { dir: parent.node.slot(), cookie, entry: slot });
+        notes.positions.push(ListingPosition { dir: parent.node.slot(), cookie, entry: slot });
         match dir {
             Some(_) => notes.directories.push(slot),
             None => self.keys.push((slot, heat)),
@@ -141,7 +141,7 @@ impl Group {
         let usage = Usage { bytes: blocks * 512, keys: dir.is_none().into() };
         let pinned_bytes = if pinned { usage.bytes } else { 0 };
         let keys_with_bytes = u64::from(dir.is_none() && blocks > 0);
-        let totals = Totals { nodes: 1, usage, keys_with_bytes, pinned_bytes };
+        let totals = TenantTotals { nodes: 1, usage, keys_with_bytes, pinned_bytes };
         notes.totals.entry(parent.tenant).or_default().add(totals);
         let mut node = Node::new(parent.node, name, parent.tenant, kind, dir);
         node.content.unverified = unverified;
@@ -154,15 +154,15 @@ pub(in crate::store) struct BulkLoad<'a> {
     index: &'a mut Index,
     /// The first slot that is not part of the index yet.
     first: usize,
-    notes: Notes,
+    notes: LoadNotes,
 }
 
 /// A directory, its entries and its next cookie.
 type Listing = (Slot, Children, u64);
 
 /// A job of a bulk load's last step: building all directory listings, or filling one part of the table of names.
-enum Task<'a> {
-    Listings(Vec<Position>),
+enum FinishTask<'a> {
+    Listings(Vec<ListingPosition>),
     Names(Share<'a, Slot>),
 }
 
@@ -174,7 +174,7 @@ impl<'a> BulkLoad<'a> {
     pub(in crate::store) fn begin(index: &'a mut Index) -> (BulkLoad<'a>, Slots) {
         let first = index.nodes.len();
         let slots = Slots { next: first, group_from: first, hasher: index.hasher.clone() };
-        (BulkLoad { index, first, notes: Notes::default() }, slots)
+        (BulkLoad { index, first, notes: LoadNotes::default() }, slots)
     }
 
     /// Appends the next group, which must be full.
@@ -223,7 +223,7 @@ impl<'a> BulkLoad<'a> {
             let tenant = index.at(slot).tenant;
             index.order.await_rename(slot, tenant);
         }
-        for (&number, &Totals { nodes, usage, keys_with_bytes, pinned_bytes }) in &self.notes.totals {
+        for (&number, &TenantTotals { nodes, usage, keys_with_bytes, pinned_bytes }) in &self.notes.totals {
             index.tenant_numbers.count_nodes(number, nodes);
             *index.keys_with_bytes.entry(number).or_default() += keys_with_bytes;
             index.usage.add(usage);
@@ -251,9 +251,9 @@ impl<'a> BulkLoad<'a> {
         self.index.names.iter().for_each(|slot| names.insert_unique(hash_of(slot), *slot, hash_of));
         let step = LongStep::begin(Phase::Indexing);
         let mut listings = Vec::new();
-        let work = |task: Task<'_>| match task {
-            Task::Listings(positions) => listings_of(positions),
-            Task::Names(mut share) => {
+        let work = |task: FinishTask<'_>| match task {
+            FinishTask::Listings(positions) => listings_of(positions),
+            FinishTask::Names(mut share) => {
                 for (hashes, from) in hashes.chunks(REPORTED_AT_ONCE).zip((first..).step_by(REPORTED_AT_ONCE))
                 {
                     let mut added = 0;
@@ -272,7 +272,7 @@ impl<'a> BulkLoad<'a> {
         let threads = pipeline::threads_for(hashes.len() as u64);
         names.fill_in_shares(threads.max(1), |shares| {
             let mut tasks =
-                std::iter::once(Task::Listings(positions)).chain(shares.into_iter().map(Task::Names));
+                std::iter::once(FinishTask::Listings(positions)).chain(shares.into_iter().map(FinishTask::Names));
             let take = |found: Vec<Listing>| {
                 listings.extend(found);
                 Ok(())
@@ -304,12 +304,12 @@ impl Drop for BulkLoad<'_> {
     }
 }
 
-fn listings_of(mut positions: Vec<Position>) -> Result<Vec<Listing>> {
+fn listings_of(mut positions: Vec<ListingPosition>) -> Result<Vec<Listing>> {
     positions.sort_unstable();
-    let listing = |entries: &[Position]| {
+    let listing = |entries: &[ListingPosition]| {
         let mut children = Children::default();
         let mut next_cookie = FIRST_COOKIE;
-        for &Position { cookie, entry, .. } in entries {
+        for &ListingPosition { cookie, entry, .. } in entries {
             if !(next_cookie..u64::MAX).contains(&cookie) {
                 return Err(contradiction("two of its entries have the same place in a listing"));
             }

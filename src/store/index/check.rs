@@ -7,7 +7,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use super::audit::{Sum, Sums};
+use super::audit::{Sums, TenantSums};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeState};
 use crate::store::evict::Slot;
@@ -24,7 +24,7 @@ pub(crate) struct Checked {
     index: Mutex<Index>,
     /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
     /// reaches the number of nodes.
-    paid: AtomicUsize,
+    check_credit: AtomicUsize,
     /// Held for the whole of `KeyTree::check`, because the table of nodes supports only one audit at a time.
     pub(in crate::store) auditing: Mutex<()>,
     /// The most table accesses that any thread has made between locking and unlocking the index.
@@ -48,7 +48,7 @@ impl Checked {
     pub(in crate::store) fn new(index: Index) -> Checked {
         Checked {
             index: Mutex::new(index),
-            paid: AtomicUsize::new(0),
+            check_credit: AtomicUsize::new(0),
             auditing: Mutex::new(()),
             #[cfg(test)]
             longest_hold: Default::default(),
@@ -93,9 +93,9 @@ impl Guard<'_> {
             return;
         };
         let nodes = index.nodes.len();
-        let paid = guard.of.paid.fetch_add(NODES_A_CHANGE, Ordering::Relaxed);
-        if nodes <= SMALL || paid >= nodes {
-            guard.of.paid.store(0, Ordering::Relaxed);
+        let check_credit = guard.of.check_credit.fetch_add(NODES_A_CHANGE, Ordering::Relaxed);
+        if nodes <= SMALL || check_credit >= nodes {
+            guard.of.check_credit.store(0, Ordering::Relaxed);
             assert_eq!(index.check(), [""; 0], "the index does not hold together after a change");
         }
     }
@@ -170,7 +170,7 @@ impl Index {
             sum.usage.bytes += self.attached.shadow_bytes(tenant.home.number);
             sum
         };
-        let (sums, served): (Vec<Sum>, _) = (self.tenants.iter().map(with_hidden).collect(), of_nodes.served);
+        let (sums, served): (Vec<TenantSums>, _) = (self.tenants.iter().map(with_hidden).collect(), of_nodes.served);
         let mut differ = |what: &str, is: String, counted: String| {
             if is != counted {
                 found.push(format!("{what} {is}, but the accounting says {counted}"));
@@ -225,7 +225,7 @@ impl Index {
         if listed != Some(slot) {
             found.push(format!("node {slot} is not listed by its directory"));
         }
-        if is_key && self.elsewhere(self.parent_of(node), &node.name).is_some() {
+        if is_key && self.entry_in_other_place(self.parent_of(node), &node.name).is_some() {
             found.push(format!("the key of node {slot} has two nodes"));
         }
     }

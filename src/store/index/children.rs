@@ -15,7 +15,7 @@ const RUN: usize = 256;
 /// An entry's cookie, as an offset from its list's base, and its slot. Packed, because every key has one.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, packed(2))]
-struct Entry {
+struct ChildEntry {
     offset: u16,
     slot: Slot,
 }
@@ -24,9 +24,9 @@ struct Entry {
 #[derive(Debug, Default)]
 pub struct Children {
     /// Short sorted lists by base cookie, all but the last.
-    runs: BTreeMap<u64, Vec<Entry>>,
+    runs: BTreeMap<u64, Vec<ChildEntry>>,
     /// The list with the highest base cookie. Most directories have no other, and so need no memory for the map.
-    last: (u64, Vec<Entry>),
+    last: (u64, Vec<ChildEntry>),
     len: usize,
 }
 
@@ -41,21 +41,21 @@ impl Children {
     }
 
     /// The lists with a base cookie in `bases`, in order.
-    fn runs_in(&self, bases: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &[Entry])> {
+    fn runs_in(&self, bases: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &[ChildEntry])> {
         let last =
             (!self.last.1.is_empty() && bases.contains(&self.last.0)).then(|| (self.last.0, &*self.last.1));
         self.runs.range(bases).map(|(base, run)| (*base, &**run)).chain(last)
     }
 
     /// The list in which a cookie is or would be.
-    fn run_mut(&mut self, cookie: u64) -> Option<(u64, &mut Vec<Entry>)> {
+    fn run_mut(&mut self, cookie: u64) -> Option<(u64, &mut Vec<ChildEntry>)> {
         if !self.last.1.is_empty() && cookie >= self.last.0 {
             return Some((self.last.0, &mut self.last.1));
         }
         self.runs.range_mut(..=cookie).next_back().map(|(base, run)| (*base, run))
     }
 
-    fn add_run(&mut self, mut run: (u64, Vec<Entry>)) {
+    fn add_run(&mut self, mut run: (u64, Vec<ChildEntry>)) {
         if self.last.1.is_empty() || run.0 > self.last.0 {
             std::mem::swap(&mut self.last, &mut run);
         }
@@ -64,7 +64,7 @@ impl Children {
         }
     }
 
-    fn take_run(&mut self, base: u64) -> Vec<Entry> {
+    fn take_run(&mut self, base: u64) -> Vec<ChildEntry> {
         match base == self.last.0 {
             true => std::mem::replace(&mut self.last, self.runs.pop_last().unwrap_or_default()).1,
             false => self.runs.remove(&base).unwrap_or_default(),
@@ -76,11 +76,11 @@ impl Children {
         if (1..RUN).contains(&self.last.1.len())
             && let Ok(offset) = u16::try_from(cookie - self.last.0)
         {
-            self.last.1.push(Entry { offset, slot });
+            self.last.1.push(ChildEntry { offset, slot });
         } else {
             // A directory that has filled one list will probably fill the next.
             let mut run = Vec::with_capacity(if self.last.1.len() >= RUN { RUN } else { 1 });
-            run.push(Entry { offset: 0, slot });
+            run.push(ChildEntry { offset: 0, slot });
             self.add_run((cookie, run));
         }
         self.len += 1;
@@ -91,9 +91,9 @@ impl Children {
         if let Some((base, run)) = self.run_mut(cookie)
             && let Ok(offset) = u16::try_from(cookie - base)
         {
-            run.insert(run.partition_point(|e| e.offset < offset), Entry { offset, slot });
+            run.insert(run.partition_point(|e| e.offset < offset), ChildEntry { offset, slot });
         } else {
-            self.add_run((cookie, vec![Entry { offset: 0, slot }]));
+            self.add_run((cookie, vec![ChildEntry { offset: 0, slot }]));
         }
         self.len += 1;
     }
@@ -121,11 +121,11 @@ impl Children {
         let mut runs = self.runs_in(base..=u64::MAX);
         let (Some((_, run)), Some((next, others))) = (runs.next(), runs.next()) else { return };
         drop(runs);
-        let fits = |last: &Entry| u16::try_from(next - base + u64::from(last.offset)).is_ok();
+        let fits = |last: &ChildEntry| u16::try_from(next - base + u64::from(last.offset)).is_ok();
         if run.len() + others.len() <= RUN / 2 && others.last().is_some_and(fits) {
             let moved = self.take_run(next).into_iter();
             if let Some((_, run)) = self.run_mut(base) {
-                run.extend(moved.map(|e| Entry { offset: (next - base) as u16 + e.offset, ..e }));
+                run.extend(moved.map(|e| ChildEntry { offset: (next - base) as u16 + e.offset, ..e }));
             }
         }
     }

@@ -28,17 +28,17 @@ pub(in crate::store) struct Loans {
     /// Like `deleted`, for the records that a removal deletes. Those stay in the trash for a while.
     pub(in crate::store) removed: Chunked<Loan>,
     /// The deleted records that were found to be still open, by the node that counts their bytes.
-    pub(in crate::store) held: HashMap<NodeId, Loan>,
+    pub(in crate::store) kept_open: HashMap<NodeId, Loan>,
     /// The records in `kept_open` that the mount has closed since the last poll. Most of them are now gone.
     pub(in crate::store) closed: HashSet<NodeId>,
 }
 
-tables!(Loans { deleted, removed, held, closed });
+tables!(Loans { deleted, removed, kept_open, closed });
 
 impl Loans {
     /// Whether no deleted record needs to be polled for its last close.
     pub(in crate::store) fn is_idle(&self) -> bool {
-        self.removed.len() == 0 && self.held.is_empty()
+        self.removed.len() == 0 && self.kept_open.is_empty()
     }
 }
 

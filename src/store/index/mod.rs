@@ -209,7 +209,7 @@ impl Index {
 
     /// Looks up `name` in `parent`. Also finds the key if its node is among the tenant's pathless keys.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        self.entry(parent.slot(), name).or_else(|| self.elsewhere(parent, name))
+        self.entry(parent.slot(), name).or_else(|| self.entry_in_other_place(parent, name))
     }
 
     /// Adds a pending node, which is not linked and has no references.

@@ -83,7 +83,7 @@ impl Index {
         if opened.files == 0 {
             self.set_unlinked_bytes(id, 0);
             self.open.remove(&id);
-        } else if opened.files == 1 && self.loans.held.contains_key(&id) {
+        } else if opened.files == 1 && self.loans.kept_open.contains_key(&id) {
             self.loans.closed.insert(id);
         }
     }

@@ -194,7 +194,7 @@ impl Index {
         }
         let most = if tenant.is_none() || except.keeps_reserve { limits::ASKED_OF_ASIDE } else { usize::MAX };
         if let Some(slot) =
-            self.set_aside_before(tenant, most, |slot| may_go(self, slot) && !is_protected(self, slot))
+            self.victim_among_set_aside(tenant, most, |slot| may_go(self, slot) && !is_protected(self, slot))
         {
             return Search::Found(self.id_of(slot));
         }
@@ -245,7 +245,7 @@ impl Index {
     /// Finds a victim among the keys that earlier searches took out of the policy because a reserve protected them.
     /// Searches `tenant`, or for `None` every tenant that now exceeds its reserve. Tries only the first `most` keys of
     /// each tenant, to avoid walking a long queue whose keys may all still be protected.
-    fn set_aside_before(
+    fn victim_among_set_aside(
         &self,
         tenant: Option<u32>,
         most: usize,

@@ -50,7 +50,7 @@ pub(in crate::store) struct Standing {
 
 /// How much room one waiting put needs under one limit, and how much it has freed itself.
 #[derive(Debug, Clone, Copy)]
-struct Share {
+struct RoomShare {
     account: Account,
     /// The most room that is set aside for the put. It is more than the put adds only if usage is already above the limit.
     need: u64,
@@ -65,7 +65,7 @@ struct WaitingPut {
     adds: Usage,
     /// The put overwrites a value, which nobody can evict until the put has ended.
     is_overwrite: bool,
-    shares: [Share; 3],
+    shares: [RoomShare; 3],
     /// When this put or an earlier one last made progress, by freeing room or by being admitted.
     advanced_at: Option<Instant>,
     /// Room may have become free since the put last checked for it.
@@ -74,16 +74,16 @@ struct WaitingPut {
 }
 
 impl WaitingPut {
-    fn share(&self, account: Account) -> Option<&Share> {
+    fn share(&self, account: Account) -> Option<&RoomShare> {
         self.shares.iter().find(|share| share.account == account)
     }
 
-    fn share_mut(&mut self, account: Account) -> Option<&mut Share> {
+    fn share_mut(&mut self, account: Account) -> Option<&mut RoomShare> {
         self.shares.iter_mut().find(|share| share.account == account)
     }
 
     fn lacks_room_in_store(&self) -> bool {
-        let of_store = |share: &&Share| share.account != Account::Tenant(self.tenant);
+        let of_store = |share: &&RoomShare| share.account != Account::Tenant(self.tenant);
         self.shares.iter().filter(of_store).any(|share| share.ceiling.is_some())
     }
 
@@ -107,7 +107,7 @@ impl WaitingPuts {
     pub(in crate::store) fn join(&mut self, tenant: u32, adds: Usage, is_overwrite: bool) -> Place {
         let place = Place(self.arrivals);
         self.arrivals += 1;
-        let share = |account: Account| Share { account, need: account.of(adds), freed: 0, ceiling: None };
+        let share = |account: Account| RoomShare { account, need: account.of(adds), freed: 0, ceiling: None };
         let shares = Account::all_of(tenant).map(share);
         let signal = Arc::default();
         self.puts.push(WaitingPut {

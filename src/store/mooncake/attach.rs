@@ -180,7 +180,7 @@ pub(in crate::store) fn attach(
             Some(noted) => format!(
                 "removals are pending that cover a legacy directory too: mount with {}, as before, until \
                  they are complete",
-                shown(noted)
+                as_mount_options(noted)
             ),
             None => {
                 "pending removals were requested without the legacy directory: mount without it until they \
@@ -211,7 +211,7 @@ fn note_of(path: &Path, tenants: &[OsString]) -> Vec<u8> {
 }
 
 /// Formats a note of an attached directory as mount options.
-fn shown(note: &[u8]) -> String {
+fn as_mount_options(note: &[u8]) -> String {
     let mut words = note.split(|b| *b == 0).map(|word| word.escape_ascii());
     let path = words.next().map(|path| format!("--attach-legacy {path}")).unwrap_or_default();
     words.fold(path, |all, word| format!("{all} --map-tenant {word}"))

@@ -19,12 +19,12 @@ const MOST_BYTES: u64 = 8 << 20;
 const LEAST_VALUE_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
-pub(in crate::store) struct Deferred(Mutex<State>);
+pub(in crate::store) struct Deferred(Mutex<DeferredDeletions>);
 
 tables!(Deferred { 0 });
 
 #[derive(Debug, Default)]
-struct State {
+struct DeferredDeletions {
     values: BTreeMap<Pack, BTreeSet<Place>>,
     /// The threads that are in a batch of evictions, and the bytes that each has deferred since its last flush.
     batches: HashMap<(ThreadId, usize), u64>,
@@ -33,7 +33,7 @@ struct State {
     has_failed: bool,
 }
 
-tables!(State { values, batches });
+tables!(DeferredDeletions { values, batches });
 
 fn this_thread() -> (ThreadId, usize) {
     (std::thread::current().id(), turn())

@@ -34,7 +34,7 @@ struct IndexedValue {
 }
 
 /// One entry read from a pack.
-pub(super) enum Found {
+pub(super) enum PackEntry {
     /// A value and its sequence number, which is 0 in a bucket.
     Value(u64, Packed),
     /// The offset of an entry that does not parse, and the reason.
@@ -161,7 +161,7 @@ impl Packs {
         &self,
         pack: Pack,
         is_summed: &dyn Fn(&Packed) -> bool,
-        show: &mut dyn FnMut(Found) -> Result<()>,
+        show: &mut dyn FnMut(PackEntry) -> Result<()>,
     ) -> Result<Option<Rejected>> {
         let (Some((index, _)), Some((values, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
@@ -172,7 +172,7 @@ impl Packs {
         if pack != Pack::Pool {
             return match bucket::read_index(&index, attr.size_bytes).map_err(reading)? {
                 Ok(found) => {
-                    found.into_iter().try_for_each(|value| show(Found::Value(0, value)))?;
+                    found.into_iter().try_for_each(|value| show(PackEntry::Value(0, value)))?;
                     Ok(None)
                 }
                 Err(why) => Ok(bad(why)),
@@ -185,9 +185,9 @@ impl Packs {
         for extents in known.extents(&index) {
             for extent in extents.map_err(reading)? {
                 match known.read_value(&values, extent, is_summed).map_err(reading)? {
-                    Ok(Some((sequence, value))) => show(Found::Value(sequence, value))?,
+                    Ok(Some((sequence, value))) => show(PackEntry::Value(sequence, value))?,
                     Ok(None) => {}
-                    Err(why) => show(Found::Malformed(extent.at(), why))?,
+                    Err(why) => show(PackEntry::Malformed(extent.at(), why))?,
                 }
             }
         }
@@ -202,7 +202,7 @@ impl Packs {
         let read = |pack: &Pack, walker: &Walker<'_>| {
             let mut found = Vec::new();
             let mut show = |value| {
-                if let Found::Value(sequence, Packed { key, place }) = value {
+                if let PackEntry::Value(sequence, Packed { key, place }) = value {
                     found.push(IndexedValue { digest: xxh3_128(&key), pack: *pack, sequence, place });
                 }
                 Ok(())

@@ -12,7 +12,7 @@ use crate::os::{Dir, DirEntry, EntryType};
 use crate::store::record_file::is_obstacle;
 
 /// The most subdirectories that are searched for Mooncake's files.
-const MOST: usize = 1000;
+const MOST_SEARCHED_DIRS: usize = 1000;
 
 /// How many levels of foreign directories are searched for Mooncake's values.
 const LEVELS: u32 = 3;
@@ -30,15 +30,15 @@ fn is_distributed(name: &[u8]) -> bool {
 
 /// Returns whether an entry of `dir` is itself another storage directory with values.
 pub(super) fn is_storage(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bool> {
-    search(dir, entry, fsdir, 1)
+    search_for_values(dir, entry, fsdir, 1)
 }
 
 /// Returns whether `entry` of the storage directory `dir` is, or contains, data of another Mooncake storage directory.
 pub(super) fn holds_values(dir: &Dir, entry: &DirEntry, fsdir: &Path) -> Result<bool> {
-    search(dir, entry, fsdir, LEVELS)
+    search_for_values(dir, entry, fsdir, LEVELS)
 }
 
-fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool> {
+fn search_for_values(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool> {
     if entry.kind == EntryType::File {
         return Ok(is_distributed(&entry.name));
     }
@@ -56,7 +56,7 @@ fn search(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> Result<bool
         let is_found = match entry.kind {
             EntryType::File => matches!(Pack::of(name), Some((_, Part::Values))) || is_distributed(name),
             EntryType::Dir if may_be_fsdir(name) && has_shards(&inside, name) => true,
-            _ => levels > 1 && search(&inside, &entry, fsdir, levels - 1)?,
+            _ => levels > 1 && search_for_values(&inside, &entry, fsdir, levels - 1)?,
         };
         if is_found {
             return Ok(true);
@@ -92,7 +92,7 @@ fn backend_of(dir: &Dir, fsdir: &Path) -> Result<Option<&'static str>> {
 
 /// Returns advice on which path to give instead of `dir`, if `dir` is one level too deep (it is the fsdir, inside the
 /// storage directory) or one level too high (it contains the storage directory).
-pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
+pub(super) fn advice_on_path(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
     let dirs: Vec<_> = entries_of(dir)?.into_iter().filter(|entry| entry.kind == EntryType::Dir).collect();
     if dirs.iter().any(|entry| is_rank(&entry.name)) {
         let advice = "it has a directory for each rank of SGLang, and a mount can attach only one; copy the \
@@ -106,7 +106,7 @@ pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
                 .into(),
         ));
     }
-    for entry in dirs.iter().take(MOST) {
+    for entry in dirs.iter().take(MOST_SEARCHED_DIRS) {
         // Skip unreadable directories.
         let Ok(Some(inside)) = dir.read_dir(&entry.name) else { continue };
         if let Ok(Some(backend)) = backend_of(&inside, fsdir) {

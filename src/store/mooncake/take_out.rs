@@ -28,7 +28,7 @@ const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 
 /// The result of deleting values from a bucket.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct Taken {
+pub(in crate::store) struct DeletedValues {
     /// The number of values deleted.
     pub(in crate::store) values: u64,
     /// Whether a selected value, deleted now or earlier, is still open and so still takes disk space.
@@ -43,7 +43,7 @@ impl Packs {
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
-    ) -> Result<Taken> {
+    ) -> Result<DeletedValues> {
         self.take_out_in_steps(pack, tidy, is_selected)?.outcome
     }
 
@@ -55,17 +55,17 @@ impl Packs {
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
-    ) -> Result<Applied<Taken>> {
+    ) -> Result<Applied<DeletedValues>> {
         // Holding this lock throughout ensures that only one bucket is changed at a time.
         let mut unfreed = self.unfreed.lock();
         let (Some((index, of_index)), Some((_, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
         else {
-            return Ok(Applied { outcome: Ok(Taken::default()) });
+            return Ok(Applied { outcome: Ok(DeletedValues::default()) });
         };
         // Leave a bucket with a damaged index unchanged.
         let Ok(parsed) = bucket::read_entries(&index, attr.size_bytes).map_err(reading)? else {
-            return Ok(Applied { outcome: Ok(Taken::default()) });
+            return Ok(Applied { outcome: Ok(DeletedValues::default()) });
         };
         let (gone, kept): (Vec<_>, Vec<_>) =
             parsed.entries.into_iter().partition(|(value, _)| is_selected(value));
@@ -75,10 +75,10 @@ impl Packs {
         if kept.is_empty() {
             let finished = self.unlink_files(pack)?;
             unfreed.remove(&pack);
-            return Ok(Applied { outcome: finished.outcome.map(|()| Taken { values, is_open: false }) });
+            return Ok(Applied { outcome: finished.outcome.map(|()| DeletedValues { values, is_open: false }) });
         }
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
-            return Ok(Applied { outcome: Ok(Taken::default()) });
+            return Ok(Applied { outcome: Ok(DeletedValues::default()) });
         }
         // From here on, an error may leave the values deleted from the index with their bytes still in the bucket. List
         // them as unfreed first, so that a later call frees their space.
@@ -104,7 +104,7 @@ impl Packs {
             // Sync the index before freeing any bytes. Otherwise a power loss could bring back the old index, and the
             // freed values would be served as zeros.
             let synced = os::sync_data(&index).and_then(|()| self.dir.sync());
-            if let Err(e) = synced.and_then(|()| self.free(pack, &attr, tidy, &kept, left)) {
+            if let Err(e) = synced.and_then(|()| self.punch_out(pack, &attr, tidy, &kept, left)) {
                 return Ok(Applied { outcome: Err(e) });
             }
         }
@@ -112,7 +112,7 @@ impl Packs {
         if left.is_empty() {
             unfreed.remove(&pack);
         }
-        Ok(Applied { outcome: Ok(Taken { values, is_open }) })
+        Ok(Applied { outcome: Ok(DeletedValues { values, is_open }) })
     }
 
     /// Replaces a bucket's index with a new index that lists only the values in `kept`.
@@ -147,7 +147,7 @@ impl Packs {
 
     /// Punches holes for the values in `unfreed` that no reader has open, and drops those values from the list. With
     /// `tidy`, also punches out every other range that belongs to no kept or open value.
-    fn free(
+    fn punch_out(
         &self,
         pack: Pack,
         attr: &Attr,
@@ -159,7 +159,7 @@ impl Packs {
         let mut open = Vec::new();
         let mut closed = BTreeMap::new();
         for value in unfreed.iter() {
-            if lock(&file, value.place.value)? {
+            if lock_against_readers(&file, value.place.value)? {
                 closed.insert(value.place.key_at, value);
             } else {
                 open.push(value.clone());
@@ -171,7 +171,7 @@ impl Packs {
                 continue;
             }
             step!("bucket.punch");
-            if lock(&file, gap)? {
+            if lock_against_readers(&file, gap)? {
                 self.spare.retry(|| os::fallocate(&file, PUNCH, gap.offset, gap.bytes))?;
             } else {
                 open.extend(inside.cloned());
@@ -243,6 +243,6 @@ fn gaps(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
 }
 
 /// Takes an exclusive range lock on `span` of a bucket. Returns `false` if a reader has a value in that range open.
-fn lock(file: &File, span: Span) -> Result<bool> {
+fn lock_against_readers(file: &File, span: Span) -> Result<bool> {
     os::lock_range(file, RangeLock::Alone, span.offset, span.bytes)
 }

@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-use super::packs::{Found, LOCK_FILE, Packs, attr_of, entries_of, reading};
+use super::packs::{LOCK_FILE, PackEntry, Packs, attr_of, entries_of, reading};
 use super::recognise;
 use super::tenant_map::TenantMap;
 use crate::error::{Error, Kind, Result};
@@ -256,12 +256,12 @@ impl Tree {
         others_of_packs.into_iter().chain(nested).map(TreeEntry::Rejected).try_for_each(visit)?;
         self.packs.load_indexes(walkers, &packs).map_err(|e| e.context(self.path.display()))?;
         let mut count = 0;
-        let upper = |level: &DirEntry, walker: &Walker<'_>| walk.upper(level, walker);
+        let upper = |level: &DirEntry, walker: &Walker<'_>| walk.walk_upper_shard(level, walker);
         walkers.map(&levels, upper, &mut |n| {
             count = n;
             progress(n);
         })?;
-        let pack = |pack: &Pack, walker: &Walker<'_>| walk.pack(*pack, walker);
+        let pack = |pack: &Pack, walker: &Walker<'_>| walk.visit_pack(*pack, walker);
         walkers.map(&packs, pack, &mut |n| progress(count + n)).map(drop)
     }
 
@@ -372,7 +372,7 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
 
 /// Builds the error for a path that is not a Mooncake storage directory.
 fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
-    let hint = recognise::below(dir, fsdir)?.unwrap_or_else(|| {
+    let hint = recognise::advice_on_path(dir, fsdir)?.unwrap_or_else(|| {
         format!(
             "it has no directory {}, no ID.bucket and no kv_cache.data; give Mooncake's storage directory, \
              and its fsdir if that has another name",
@@ -406,7 +406,7 @@ struct TreeWalk<'a> {
 
 impl TreeWalk<'_> {
     /// Walks one top-level shard directory and everything below it.
-    fn upper(&self, level: &DirEntry, walker: &Walker<'_>) -> Result<()> {
+    fn walk_upper_shard(&self, level: &DirEntry, walker: &Walker<'_>) -> Result<()> {
         let canonical = Shards::MANY.is_level(&level.name);
         let Some((dir, entries)) = self.list(&self.tree.fsdir, &[], &level.name)? else { return Ok(()) };
         for entry in entries {
@@ -414,7 +414,7 @@ impl TreeWalk<'_> {
                 return Ok(());
             }
             if is_level(&entry, canonical) {
-                self.lower(&dir, &level.name, &entry.name, walker)?;
+                self.walk_lower_shard(&dir, &level.name, &entry.name, walker)?;
             } else {
                 self.reject(&dir, &level.name, &entry)?;
                 walker.found(1);
@@ -423,16 +423,16 @@ impl TreeWalk<'_> {
         Ok(())
     }
 
-    fn lower(&self, upper: &Dir, at: &[u8], name: &[u8], walker: &Walker<'_>) -> Result<()> {
+    fn walk_lower_shard(&self, upper: &Dir, at: &[u8], name: &[u8], walker: &Walker<'_>) -> Result<()> {
         let Some((dir, entries)) = self.list(upper, at, name)? else { return Ok(()) };
-        let at = below(at, name);
+        let at = child_path(at, name);
         for entry in &entries {
             if walker.is_over() {
                 return Ok(());
             }
             if entry.kind == EntryType::File {
-                let path = below(&at, &entry.name);
-                self.file(&dir, &entry.name, &path).map_err(|e| e.context(self.tree.display_path(&path)))?;
+                let path = child_path(&at, &entry.name);
+                self.visit_file(&dir, &entry.name, &path).map_err(|e| e.context(self.tree.display_path(&path)))?;
             } else {
                 self.reject(&dir, &at, entry)?;
             }
@@ -444,7 +444,7 @@ impl TreeWalk<'_> {
     /// Opens and lists the directory `name`. Returns `None` if it has vanished, or if it cannot be entered, which is
     /// reported as a rejected entry.
     fn list(&self, above: &Dir, at: &[u8], name: &[u8]) -> Result<Option<(Dir, Vec<DirEntry>)>> {
-        let path = below(at, name);
+        let path = child_path(at, name);
         let list = || -> Result<Option<(Dir, Vec<DirEntry>)>> {
             step!("legacy.list");
             let Some(dir) = above.read_dir(name)? else { return Ok(None) };
@@ -452,18 +452,18 @@ impl TreeWalk<'_> {
             Ok(Some((dir, entries)))
         };
         match list() {
-            Err(e) if is_obstacle(&e) => self.report(&path, obstacle(&e)).map(|()| None),
+            Err(e) if is_obstacle(&e) => self.report(&path, rejection_reason(&e)).map(|()| None),
             done => done.map_err(|e| e.context(self.tree.display_path(&path))),
         }
     }
 
     /// Validates a regular file in a shard directory, and passes the result to the visitor.
-    fn file(&self, dir: &Dir, name: &[u8], path: &[u8]) -> Result<()> {
+    fn visit_file(&self, dir: &Dir, name: &[u8], path: &[u8]) -> Result<()> {
         step!("legacy.open");
         let file = match dir.read_file(name) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(()),
-            Err(e) if is_obstacle(&e) => return self.report(path, obstacle(&e)),
+            Err(e) if is_obstacle(&e) => return self.report(path, rejection_reason(&e)),
             Err(e) => return Err(e),
         };
         match self.tree.validate(&file, path)? {
@@ -476,7 +476,7 @@ impl TreeWalk<'_> {
     }
 
     /// Validates every value of a pack, and passes each result to the visitor.
-    fn pack(&self, pack: Pack, walker: &Walker<'_>) -> Result<()> {
+    fn visit_pack(&self, pack: Pack, walker: &Walker<'_>) -> Result<()> {
         let packs = &self.tree.packs;
         let path = packs.path(pack, Part::Values);
         let shown = |e: Error| e.context(self.tree.display_path(&path));
@@ -492,8 +492,8 @@ impl TreeWalk<'_> {
                 (self.visit)(TreeEntry::Rejected(Rejected { path: (*path).into(), at: Some(at), why }))
             };
             let (Packed { key, place }, at) = match found {
-                Found::Value(_, value) => (value.clone(), value.place.key_at),
-                Found::Malformed(at, why) => return reject(at, Why::Malformed(why)),
+                PackEntry::Value(_, value) => (value.clone(), value.place.key_at),
+                PackEntry::Malformed(at, why) => return reject(at, Why::Malformed(why)),
             };
             step!("legacy.locate");
             if !place.is_of(&key, &file).map_err(reading)? {
@@ -547,7 +547,7 @@ impl TreeWalk<'_> {
 
     /// Reports an entry that is neither a shard directory nor a file in one.
     fn reject(&self, dir: &Dir, at: &[u8], entry: &DirEntry) -> Result<()> {
-        let path = below(at, &entry.name);
+        let path = child_path(at, &entry.name);
         let why = match entry.kind {
             EntryType::File => Why::Stranger,
             EntryType::Dir if at.is_empty() && entry.name == STAGING.as_bytes() => Why::Staging,
@@ -556,7 +556,7 @@ impl TreeWalk<'_> {
             EntryType::Dir => Why::Unlike,
             EntryType::Other => {
                 match dir.stat(&entry.name).map_err(|e| e.context(self.tree.display_path(&path)))? {
-                    Some(attr) if attr.mode & libc::S_IFMT == libc::S_IFLNK => self.link(&path),
+                    Some(attr) if attr.mode & libc::S_IFMT == libc::S_IFLNK => self.link_rejection(&path),
                     Some(_) => Why::Special,
                     None => return Ok(()),
                 }
@@ -567,7 +567,7 @@ impl TreeWalk<'_> {
 
     /// Returns why the symbolic link at `path` is rejected. Mooncake follows links, so the reason is `Linked` if the
     /// link stands in for a shard directory or a record and may lead to values. Any other link gets `Symlink`.
-    fn link(&self, path: &[u8]) -> Why {
+    fn link_rejection(&self, path: &[u8]) -> Why {
         let Ok(behind) = std::fs::metadata(self.tree.path.join(OsStr::from_bytes(path))) else {
             return Why::Symlink;
         };
@@ -584,7 +584,7 @@ impl TreeWalk<'_> {
 }
 
 /// Converts the error from opening an entry of an unexpected type into a reason for rejection.
-fn obstacle(e: &Error) -> Why {
+fn rejection_reason(e: &Error) -> Why {
     match e.errno() {
         libc::ELOOP => Why::Symlink,
         libc::EXDEV => Why::Mount,
@@ -594,6 +594,6 @@ fn obstacle(e: &Error) -> Why {
     }
 }
 
-fn below(at: &[u8], name: &[u8]) -> Vec<u8> {
+fn child_path(at: &[u8], name: &[u8]) -> Vec<u8> {
     if at.is_empty() { name.to_vec() } else { [at, b"/", name].concat() }
 }

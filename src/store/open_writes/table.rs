@@ -23,7 +23,7 @@ const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 pub(crate) type CutOff = Arc<dyn Fn(NodeId, &Arc<StagedState>, bool) -> bool + Send + Sync>;
 
 /// The table's entry for a staged value.
-struct Staging {
+struct StagedEntry {
     tenant_epoch: Arc<TenantEpoch>,
     node: NodeId,
     file: Weak<File>,
@@ -31,7 +31,7 @@ struct Staging {
 }
 
 /// The table's entry for a value that is edited in place. It stays until the last editor closes.
-struct Edited {
+struct EditedEntry {
     file: Arc<File>,
     state: Arc<StagedState>,
     editors: u32,
@@ -45,15 +45,15 @@ struct Edited {
 }
 
 #[derive(Default)]
-struct Written {
+struct WriteEntries {
     /// The staged values, by file name in staging.
-    staged: HashMap<String, Staging>,
-    edited: HashMap<NodeId, Edited>,
+    staged: HashMap<String, StagedEntry>,
+    edited: HashMap<NodeId, EditedEntry>,
 }
 
-tables!(Written { staged, edited });
+tables!(WriteEntries { staged, edited });
 
-impl Written {
+impl WriteEntries {
     fn is_empty(&self) -> bool {
         self.staged.is_empty() && self.edited.is_empty()
     }
@@ -77,7 +77,7 @@ pub(in crate::store) struct Edit {
 
 /// The table of the values that are being written, and the timing of the write watch that samples them.
 pub(crate) struct Writes {
-    written: Mutex<Written>,
+    written: Mutex<WriteEntries>,
     /// Held by each round of the write watch, from its samples to its decision. If rounds overlapped, the slower round
     /// would record outdated sizes, and the oldest value would then seem to have grown most.
     pub(in crate::store) round: Mutex<()>,
@@ -88,7 +88,7 @@ pub(crate) struct Writes {
     /// need not wake them.
     sampling: AtomicBool,
     /// The values being written are near the quota, so the next sample comes sooner.
-    near: AtomicBool,
+    is_near_quota: AtomicBool,
     signal: WakeSignal,
     cut_off: Mutex<Option<CutOff>>,
 }
@@ -103,7 +103,7 @@ impl Writes {
             edits: std::array::from_fn(|_| AtomicU64::new(0)),
             staged_bytes: AtomicU64::new(0),
             sampling: AtomicBool::new(false),
-            near: AtomicBool::new(false),
+            is_near_quota: AtomicBool::new(false),
             signal: WakeSignal::default(),
             cut_off: Mutex::default(),
         }
@@ -135,7 +135,7 @@ impl Writes {
         let tenant_epoch = Arc::clone(tenant_epoch);
         let file = Arc::downgrade(file);
         let state = Arc::downgrade(state);
-        self.written.lock().staged.insert(name.to_owned(), Staging { tenant_epoch, node, file, state });
+        self.written.lock().staged.insert(name.to_owned(), StagedEntry { tenant_epoch, node, file, state });
     }
 
     pub(in crate::store) fn add_editor(&self, id: NodeId, file: &Arc<File>) {
@@ -148,7 +148,7 @@ impl Writes {
     }
 
     fn insert_editor(&self, id: NodeId, file: &Arc<File>, closed_at: Option<Instant>) {
-        let new = || Edited {
+        let new = || EditedEntry {
             file: Arc::clone(file),
             state: Arc::default(),
             editors: 0,
@@ -209,7 +209,7 @@ impl Writes {
         let epochs: HashSet<_> =
             tenant_epochs.iter().map(|tenant_epoch| (tenant_epoch.number, tenant_epoch.epoch)).collect();
         let written = self.written.lock();
-        let under = |w: &Staging| epochs.contains(&(w.tenant_epoch.number, w.tenant_epoch.epoch));
+        let under = |w: &StagedEntry| epochs.contains(&(w.tenant_epoch.number, w.tenant_epoch.epoch));
         written.staged.iter().filter(|(_, w)| under(w)).map(|(name, w)| (name.clone(), w.node)).collect()
     }
 
@@ -285,7 +285,7 @@ impl Writes {
 
     /// Stores the result of a sample: the bytes being written, and whether they are near the quota.
     pub(in crate::store) fn note_sample(&self, staged_bytes: u64, is_near: bool) {
-        self.near.store(is_near, Ordering::Relaxed);
+        self.is_near_quota.store(is_near, Ordering::Relaxed);
         self.staged_bytes.store(staged_bytes, Ordering::Relaxed);
     }
 
@@ -333,7 +333,7 @@ impl Writes {
             let writing = !self.written.lock().is_empty();
             idle_samples = if writing || asked { 0 } else { idle_samples + 1 };
             sampling = idle_samples < limits::IDLE_LOOKS || !self.may_rest();
-            let wait = match self.near.load(Ordering::Relaxed) {
+            let wait = match self.is_near_quota.load(Ordering::Relaxed) {
                 true => limits::STAGED_POLL_NEAR,
                 false if sampling => limits::STAGED_POLL,
                 false => IDLE_SLEEP,

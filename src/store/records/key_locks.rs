@@ -12,7 +12,7 @@ use crate::sync::{Condvar, Mutex};
 
 /// What a lock covers within its tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cover {
+enum LockTarget {
     /// The two keys of a rename, or one key given twice. A value and a directory of the same name share a
     /// lock, since only one of them can exist.
     Keys([Digest; 2]),
@@ -26,20 +26,20 @@ enum Cover {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Lock {
     tenant: u32,
-    cover: Cover,
+    cover: LockTarget,
 }
 
 impl Lock {
     fn of_key(tenant_epoch: &TenantEpoch, place: &RecordPath) -> Lock {
-        Lock { tenant: tenant_epoch.number, cover: Cover::Keys([place.name; 2]) }
+        Lock { tenant: tenant_epoch.number, cover: LockTarget::Keys([place.name; 2]) }
     }
 
     fn overlaps(&self, other: &Lock) -> bool {
         self.tenant == other.tenant
             && match (self.cover, other.cover) {
-                (Cover::Keys(ours), Cover::Keys(theirs)) => ours.iter().any(|key| theirs.contains(key)),
-                (Cover::Shards(ours), Cover::Shards(theirs)) => ours.iter().any(|it| theirs.contains(it)),
-                (Cover::All, _) | (_, Cover::All) => true,
+                (LockTarget::Keys(ours), LockTarget::Keys(theirs)) => ours.iter().any(|key| theirs.contains(key)),
+                (LockTarget::Shards(ours), LockTarget::Shards(theirs)) => ours.iter().any(|it| theirs.contains(it)),
+                (LockTarget::All, _) | (_, LockTarget::All) => true,
                 (ours, theirs) => ours == theirs,
             }
     }
@@ -49,21 +49,21 @@ impl Lock {
 /// A thread holds at most one.
 #[derive(Default)]
 pub(in crate::store) struct KeyLocks {
-    queue: Mutex<Queue>,
+    queue: Mutex<LockQueue>,
     freed: Condvar,
 }
 
 tables!(KeyLocks { queue });
 
 #[derive(Default)]
-struct Queue {
+struct LockQueue {
     locks: Vec<(u64, Lock)>,
     arrivals: u64,
 }
 
-tables!(Queue { locks });
+tables!(LockQueue { locks });
 
-impl Queue {
+impl LockQueue {
     fn is_blocked(&self, number: u64, lock: &Lock) -> bool {
         self.locks.iter().any(|(other, earlier)| *other < number && earlier.overlaps(lock))
     }
@@ -113,7 +113,7 @@ impl KeyLocks {
     }
 
     /// Locks a key, or fails with `WouldWait` if it is taken and this thread may not wait.
-    pub(super) fn lock_now(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<KeyGuard<'_>> {
+    pub(super) fn lock_unless_would_wait(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<KeyGuard<'_>> {
         let lock = Lock::of_key(tenant_epoch, place);
         let (guard, is_granted) = self.request(lock);
         if !is_granted {
@@ -124,7 +124,7 @@ impl KeyLocks {
     }
 
     pub(super) fn exclude_directory_renames(&self, tenant_epoch: &TenantEpoch) -> KeyGuard<'_> {
-        self.take(Lock { tenant: tenant_epoch.number, cover: Cover::Relocation })
+        self.take(Lock { tenant: tenant_epoch.number, cover: LockTarget::Relocation })
     }
 
     /// Locks the keys that a rename changes: the old and the new key, or all keys of the tenant if a directory is
@@ -136,7 +136,7 @@ impl KeyLocks {
         to: &RecordPath,
     ) -> KeyGuard<'_> {
         let is_directory = from.kind == RecordKind::Directory;
-        let cover = if is_directory { Cover::All } else { Cover::Keys([from.name, to.name]) };
+        let cover = if is_directory { LockTarget::All } else { LockTarget::Keys([from.name, to.name]) };
         self.take(Lock { tenant: tenant_epoch.number, cover })
     }
 }
@@ -152,7 +152,7 @@ tables!(ShardLocks { 0 });
 
 impl ShardLocks {
     pub(super) fn lock(&self, tenant_epoch: &TenantEpoch, digests: [Digest; 2]) -> KeyGuard<'_> {
-        let cover = Cover::Shards(digests.map(|digest| tenant_epoch.shards.of(digest)));
+        let cover = LockTarget::Shards(digests.map(|digest| tenant_epoch.shards.of(digest)));
         self.0.take(Lock { tenant: tenant_epoch.number, cover })
     }
 }
@@ -166,7 +166,7 @@ mod tests {
         let name = Tenant::new(b"t").unwrap();
         Lock {
             tenant,
-            cover: Cover::Keys(names.map(|key| Digest::of(&name, key.as_bytes(), RecordKind::File))),
+            cover: LockTarget::Keys(names.map(|key| Digest::of(&name, key.as_bytes(), RecordKind::File))),
         }
     }
 
@@ -176,10 +176,10 @@ mod tests {
         let is_free = |lock| locks.request(lock).1;
         let _held = locks.take(keys(1, ["a", "b"]));
         assert!(!is_free(keys(1, ["c", "b"])) && is_free(keys(1, ["c", "d"])));
-        let (rename, is_granted) = locks.request(Lock { tenant: 1, cover: Cover::All });
+        let (rename, is_granted) = locks.request(Lock { tenant: 1, cover: LockTarget::All });
         assert!(!is_granted);
         assert!(!is_free(keys(1, ["c", "d"])), "later locks do not starve a directory rename");
-        assert!(is_free(keys(2, ["a", "b"])) && is_free(Lock { tenant: 2, cover: Cover::All }));
+        assert!(is_free(keys(2, ["a", "b"])) && is_free(Lock { tenant: 2, cover: LockTarget::All }));
         drop(rename);
         assert!(is_free(keys(1, ["c", "d"])));
     }

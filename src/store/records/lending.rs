@@ -43,7 +43,7 @@ impl Records {
 
     /// The bytes of deleted records that are open only through lent descriptors: of one tenant, or for `None` of all.
     pub(crate) fn lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
-        let held = self.held_records().into_iter();
-        held.filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant).map(|(.., bytes)| bytes).sum()
+        let kept_open = self.held_records().into_iter();
+        kept_open.filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant).map(|(.., bytes)| bytes).sum()
     }
 }

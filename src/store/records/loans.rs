@@ -33,13 +33,13 @@ impl Records {
         self.probe(usize::MAX, false);
         self.probe_removed();
         self.index.lock().loans.closed.clear();
-        self.release_gone(self.held_loans());
+        self.release_gone(self.kept_open_loans());
     }
 
     /// Stops counting the deleted records that the mount has closed and no client keeps open, ahead of the next poll.
     pub(in crate::store) fn release_closed_loans(&self) {
         let index = self.index.lock();
-        let closed = index.loans.closed.iter().filter_map(|id| index.loans.held.get(id).copied()).collect();
+        let closed = index.loans.closed.iter().filter_map(|id| index.loans.kept_open.get(id).copied()).collect();
         drop(index);
         self.release_gone(closed);
     }
@@ -48,7 +48,7 @@ impl Records {
         for loan in loans {
             if matches!(self.stat_by_handle(loan.handle), Ok(None)) {
                 let mut index = self.index.lock();
-                if index.loans.held.remove(&loan.node).is_some() {
+                if index.loans.kept_open.remove(&loan.node).is_some() {
                     index.loans.closed.remove(&loan.node);
                     index.count_close(loan.node);
                     index.release(loan.node, 1);
@@ -71,7 +71,7 @@ impl Records {
             let mut index = self.index.lock();
             index.forget_loan(loan);
             match found {
-                Ok(Some(attr)) if !attr.named => count_held(&mut index, loan, attr.blocks * 512),
+                Ok(Some(attr)) if !attr.named => count_kept_open(&mut index, loan, attr.blocks * 512),
                 // The record is gone, or it still has a name because it is in the quarantine or belongs to another node.
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
                 // The stat failed, or the record may still be in the trash. Check it again in the next round.
@@ -84,8 +84,8 @@ impl Records {
         true
     }
 
-    fn held_loans(&self) -> Vec<Loan> {
-        self.index.lock().loans.held.values().copied().collect()
+    fn kept_open_loans(&self) -> Vec<Loan> {
+        self.index.lock().loans.kept_open.values().copied().collect()
     }
 
     /// The deleted records that are still open, with their tenants and bytes. The bytes are 0 while the mount has the
@@ -97,7 +97,7 @@ impl Records {
             let is_only_lent = index.open_files_of(loan.node) == 1;
             (loan, tenant, if is_only_lent { index.unlinked_bytes_of(loan.node) } else { 0 })
         };
-        self.held_loans().into_iter().map(describe).collect()
+        self.kept_open_loans().into_iter().map(describe).collect()
     }
 
     /// Lists a node's old record as deleted, after a copy has replaced it. A client may still have the old file open.
@@ -110,12 +110,12 @@ impl Records {
 }
 
 /// Counts a deleted record as open: under its old node if that still exists, so that an open through the mount does not count twice.
-fn count_held(index: &mut Index, loan: Loan, bytes: u64) {
+fn count_kept_open(index: &mut Index, loan: Loan, bytes: u64) {
     let node = match index.get(loan.node) {
         Ok(_) => loan.node,
         Err(_) => index.add_pending(ROOT, b"", loan.tenant, RecordKind::File, None),
     };
-    if index.loans.held.insert(node, Loan { node, ..loan }).is_none() && index.retain(node).is_ok() {
+    if index.loans.kept_open.insert(node, Loan { node, ..loan }).is_none() && index.retain(node).is_ok() {
         index.abandon(node);
         index.count_open(node);
         index.set_unlinked_bytes(node, bytes);

@@ -26,7 +26,7 @@ impl Records {
     pub(in crate::store) fn lock_key(&self, id: NodeId) -> Result<Option<LockedKey<'_>>> {
         loop {
             let Ok((tenant_epoch, place)) = self.locate(id) else { return Ok(None) };
-            let lock = self.keys.lock_now(&tenant_epoch, &place)?;
+            let lock = self.keys.lock_unless_would_wait(&tenant_epoch, &place)?;
             let index = self.index.lock();
             if index.linked(id).is_err() {
                 return Ok(None);

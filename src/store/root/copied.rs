@@ -25,7 +25,7 @@ use crate::store::disk::record_attribute::read_record_attribute;
 const PREFIX: &str = "user.fencefs";
 /// How many records to sample. If this many lack their extended attribute and none has it, all records are assumed to
 /// lack it.
-const ENOUGH: usize = 1000;
+const MOST_SAMPLED_RECORDS: usize = 1000;
 
 /// Fails if the store was copied without its extended attributes.
 pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> {
@@ -56,7 +56,7 @@ pub(in crate::store) const HOW: &str =
     "cp -a, rsync -aX, or tar --xattrs --xattrs-include='user.*' (to pack and to unpack)";
 
 /// Searches the store for a record that has its extended attribute, and returns whether it found one. Counts the
-/// records without the attribute in `bare`, and gives up when that count reaches [`ENOUGH`].
+/// records without the attribute in `bare`, and gives up when that count reaches [`MOST_SAMPLED_RECORDS`].
 fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
     let Some(tenants) = data.read_dir(layout::TENANTS)? else { return Ok(false) };
     // Walk the tree depth first. Records are four directories down: tenant, epoch, and two levels of shards.
@@ -72,7 +72,7 @@ fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
                     return Ok(true);
                 }
                 *bare += 1;
-                if *bare >= ENOUGH {
+                if *bare >= MOST_SAMPLED_RECORDS {
                     return Ok(false);
                 }
             } else if entry.kind == EntryType::Dir

@@ -33,7 +33,7 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
         Some(found) => disable_copy_on_write(root, &found),
         None if root.stat(layout::DATA)?.is_some() => return Err(without_ledger(path)),
         None => {
-            make(root, |file| Database::initialise(file, storage_id))?;
+            write_ledger_file(root, |file| Database::initialise(file, storage_id))?;
             root.ensure_dir(layout::DATA, 0o700)?;
             root.sync()?;
         }
@@ -63,7 +63,7 @@ fn disable_copy_on_write(root: &Dir, found: &File) {
         if !is_moved {
             return Ok(());
         }
-        make(root, |mut file| {
+        write_ledger_file(root, |mut file| {
             let mut bytes = Vec::new();
             let mut found = found;
             let copied = found.read_to_end(&mut bytes).and_then(|_| file.write_all(&bytes));
@@ -81,7 +81,7 @@ fn disable_copy_on_write(root: &Dir, found: &File) {
 }
 
 /// Creates or replaces the ledger file atomically, with the content that `write` gives it.
-fn make(root: &Dir, write: impl FnOnce(File) -> Result<()>) -> Result<()> {
+fn write_ledger_file(root: &Dir, write: impl FnOnce(File) -> Result<()>) -> Result<()> {
     let temporary = format!("{}.new", layout::LEDGER);
     root.unlink(&temporary)?;
     let file = root.create_file(&temporary, 0o600)?;

@@ -80,7 +80,7 @@ impl StoreRoot {
     }
 
     fn lock_or_begin(root: &Path, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
-        make_root(root).map_err(|e| not_made(root, e))?;
+        make_root(root).map_err(|e| cannot_create_error(root, e))?;
         let path = root
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot resolve the store {}", root.display()), e))?;
@@ -382,7 +382,7 @@ fn make_root(root: &Path) -> std::io::Result<()> {
 
 /// Builds the error for a store directory that cannot be created. Names the file that is in the way, if one
 /// is.
-fn not_made(root: &Path, e: std::io::Error) -> Error {
+fn cannot_create_error(root: &Path, e: std::io::Error) -> Error {
     let what = format!("cannot create the store {}", root.display());
     let nearest = root.ancestors().find(|path| path.symlink_metadata().is_ok());
     match nearest.filter(|path| !path.is_dir()) {

@@ -16,12 +16,12 @@ pub(in crate::store) fn start_thread(name: &str, run: impl FnOnce() + Send + 'st
 /// Wakes or stops one background thread that sleeps between its rounds.
 #[derive(Default)]
 pub(in crate::store) struct WakeSignal {
-    requests: Mutex<Requests>,
+    requests: Mutex<WakeRequests>,
     waiting: Condvar,
 }
 
 #[derive(Default)]
-struct Requests {
+struct WakeRequests {
     wake: bool,
     stop: bool,
 }

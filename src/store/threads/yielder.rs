@@ -11,7 +11,7 @@ use crate::config::limits;
 /// fraction of the time that the yield took.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Yielder {
-    owed_until: Cell<Option<Instant>>,
+    no_yield_until: Cell<Option<Instant>>,
 }
 
 impl Yielder {
@@ -26,11 +26,11 @@ impl Yielder {
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        self.owed_until.get().is_none_or(|until| now >= until)
+        self.no_yield_until.get().is_none_or(|until| now >= until)
     }
 
     fn gave_way(&self, began: Instant, back: Instant) {
-        self.owed_until.set(Some(back + back.duration_since(began) / limits::OTHERS_TIME));
+        self.no_yield_until.set(Some(back + back.duration_since(began) / limits::OTHERS_TIME));
     }
 }
 

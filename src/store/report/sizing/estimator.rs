@@ -33,7 +33,7 @@ pub(in crate::store) struct Access {
 }
 
 /// A key that at least one simulated store holds.
-struct Sampled {
+struct SampledKey {
     slot: Slot,
     tenant: u32,
     last: LastUse,
@@ -53,7 +53,7 @@ pub(in crate::store) struct Estimator {
     policy: (PolicyName, EvictOptions),
     /// Keys whose digest begins with this many zero bits are sampled.
     zero_bits: u32,
-    keys: HashMap<u64, Sampled>,
+    keys: HashMap<u64, SampledKey>,
     free_slots: Vec<Slot>,
     miniatures: [Miniature; FACTORS.len()],
     store: Tally,
@@ -115,7 +115,7 @@ impl Estimator {
     /// taken to be a temporary file, so its put is counted only for the new name.
     pub(in crate::store) fn renamed(&mut self, from: u64, access: Access, replaces: bool) {
         if self.is_sampled(from) {
-            if let Some(&Sampled { tenant, last: LastUse::Put(missed), .. }) = self.keys.get(&from) {
+            if let Some(&SampledKey { tenant, last: LastUse::Put(missed), .. }) = self.keys.get(&from) {
                 let weight = self.weight();
                 self.tallies(tenant).into_iter().for_each(|tally| tally.uncount_sampled(missed, weight));
             }
@@ -210,7 +210,7 @@ impl Estimator {
     fn store_in(&mut self, chosen: [bool; FACTORS.len()], access: Access, arrival: Arrival, last: LastUse) {
         let Access { digest, tenant, bytes, limits, is_evictable } = access;
         let next_slot = self.keys.len() as Slot;
-        let new = || Sampled { slot: self.free_slots.pop().unwrap_or(next_slot), tenant, last };
+        let new = || SampledKey { slot: self.free_slots.pop().unwrap_or(next_slot), tenant, last };
         let key = self.keys.entry(digest).or_insert_with(new);
         key.last = last;
         let slot = key.slot;
@@ -249,7 +249,7 @@ impl Estimator {
         }
     }
 
-    fn drop_keys(&mut self, is_dropped: impl Fn(u64, &Sampled) -> bool) {
+    fn drop_keys(&mut self, is_dropped: impl Fn(u64, &SampledKey) -> bool) {
         let dropped = self.keys.iter().filter(|(digest, key)| is_dropped(**digest, key));
         for digest in dropped.map(|(digest, _)| *digest).collect::<Vec<_>>() {
             self.unlinked(digest);
