@@ -41,12 +41,39 @@ pub(super) enum PackEntry {
     Malformed(u64, Malformed),
 }
 
+/// The directory in which an entry of a Mooncake directory lies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Location {
+    Fsdir,
+    /// The storage directory, if that is not the fsdir itself.
+    Parent,
+}
+
+const PARENT_PREFIX: &[u8] = b"../";
+
+impl Location {
+    /// Returns the path of the entry `name` of this directory, relative to the fsdir.
+    pub(super) fn path_of(self, name: &[u8]) -> Vec<u8> {
+        match self {
+            Location::Fsdir => name.to_vec(),
+            Location::Parent => [PARENT_PREFIX, name].concat(),
+        }
+    }
+
+    /// Splits a path that is relative to the fsdir into its directory and the path below that directory.
+    pub(super) fn split(path: &[u8]) -> (Location, &[u8]) {
+        match path.strip_prefix(PARENT_PREFIX) {
+            Some(rest) => (Location::Parent, rest),
+            None => (Location::Fsdir, path),
+        }
+    }
+}
+
 /// The packs of one of Mooncake's storage directories.
 #[derive(Debug)]
 pub(in crate::store) struct Packs {
     pub(super) dir: Dir,
-    /// The path from the fsdir to `dir`: empty, or `../`.
-    way: &'static str,
+    location: Location,
     /// Whether the directory is attached, so that fencefs may change its packs. An import only reads them.
     in_place: bool,
     /// Disk blocks that the store keeps allocated for emergencies. They are freed if a full disk prevents a change to a
@@ -69,10 +96,10 @@ pub(super) fn reading(e: io::Error) -> Error {
 }
 
 impl Packs {
-    pub(super) fn new(dir: Dir, way: &'static str, in_place: bool) -> Packs {
+    pub(super) fn new(dir: Dir, location: Location, in_place: bool) -> Packs {
         Packs {
             dir,
-            way,
+            location,
             in_place,
             spare: Spare::default(),
             known: OnceLock::new(),
@@ -95,12 +122,12 @@ impl Packs {
 
     /// Returns whether the packs are in the fsdir itself, not in its parent.
     pub(super) fn are_in_fsdir(&self) -> bool {
-        self.way.is_empty()
+        self.location == Location::Fsdir
     }
 
     /// The path of a pack's file below the fsdir.
     pub(super) fn path(&self, pack: Pack, part: Part) -> Vec<u8> {
-        [self.way, &pack.name(part)].concat().into()
+        self.location.path_of(pack.name(part).as_bytes())
     }
 
     /// Returns the packs that have both their files, in order, and a rejection for every other pack file.

@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-use super::packs::{LOCK_FILE, PackEntry, Packs, attr_of, entries_of, reading};
+use super::packs::{LOCK_FILE, Location, PackEntry, Packs, attr_of, entries_of, reading};
 use super::recognise;
 use super::tenant_map::TenantMap;
 use crate::error::{Error, Kind, Result};
@@ -40,11 +40,11 @@ pub struct Tree {
     packs: Packs,
     /// The packs in the fsdir's parent directory. Set only if the fsdir has packs of its own, in which case the
     /// parent's packs are reported but not read.
-    above: Option<Packs>,
+    unread_parent_packs: Option<Packs>,
     _mooncake_lock: Option<File>,
 }
 
-tables!(Tree { packs, above } except { tenants });
+tables!(Tree { packs, unread_parent_packs } except { tenants });
 
 /// Progress is reported after this many values of a pack.
 const PROGRESS_INTERVAL: u64 = 1000;
@@ -55,23 +55,19 @@ impl Tree {
     /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files that hold one key each
     /// are expected in the subdirectory `fsdir`, or in `dir` itself if `dir` is named `fsdir`.
     pub fn open(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
-        Tree::open_packs(dir, fsdir, tenants, false)
+        Tree::open_storage(dir, fsdir, tenants, false)
     }
 
     /// Opens a storage directory to serve and change it in place. Creates `fsdir` if it is missing, so that
     /// the directory is still recognised after its last bucket is deleted.
     pub fn open_to_serve(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
-        let tree = Tree::open_packs(dir, fsdir, tenants.clone(), true)?;
+        let tree = Tree::open_storage(dir, fsdir, tenants.clone(), true)?;
         tree.packs.refuse_unfreeable()?;
         if find_fsdir(&tree.path, fsdir)?.is_some() || tree.path.ends_with(fsdir) {
             return Ok(tree);
         }
-        let above = tree.fsdir.attr()?;
-        let name = fsdir.as_os_str().as_bytes();
-        let made = tree.fsdir.ensure_dir(name, above.mode & 0o777)?;
-        os::chown(&made, Some(above.uid), Some(above.gid))?;
-        tree.fsdir.sync()?;
-        Tree::open_packs(dir, fsdir, tenants, true)
+        create_fsdir(&tree.fsdir, fsdir)?;
+        Tree::open_storage(dir, fsdir, tenants, true)
     }
 
     /// Gives the packs the store's spare disk blocks, which they can free if a full disk prevents a change to a bucket.
@@ -79,56 +75,65 @@ impl Tree {
         self.packs.spare = spare.clone();
     }
 
-    fn open_packs(dir: &Path, fsdir: &Path, tenants: TenantMap, in_place: bool) -> Result<Tree> {
-        let path = dir
+    fn open_storage(dir: &Path, fsdir_name: &Path, tenants: TenantMap, in_place: bool) -> Result<Tree> {
+        let storage_path = dir
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot find the legacy directory {}", dir.display()), e))?;
-        let open = |at: &Path, way| Ok::<_, Error>(Packs::new(Dir::open_unmarked(at)?, way, in_place));
-        let found = find_fsdir(&path, fsdir)?;
-        let packs = open(&path, "")?;
-        let above = Dir::open_unmarked(&path)?;
-        let lock = |packs: &Packs| packs.lock_out_mooncake().map_err(|e| e.context(path.display()));
-        let Some((opened, at)) = found else {
-            let mooncake_lock = lock(&packs)?;
-            let (readable, others) = packs.list()?;
-            if let Some(Rejected { path: name, why, .. }) = others.first().filter(|_| readable.is_empty()) {
-                let shown = path.join(OsStr::from_bytes(name));
-                return Err(Error::new(Kind::Unsupported, format!("{}: {why}", shown.display())));
-            }
-            let has_ranks = entries_of(&above)?.iter().any(|entry| recognise::is_rank(&entry.name));
-            if readable.is_empty() && (in_place || !has_ranks) {
-                return Err(no_directory(&path, &above, fsdir)?);
-            }
-            return Ok(Tree {
-                fsdir: above,
-                path,
-                fsdir_name: fsdir.to_owned(),
-                parent: None,
-                tenants,
-                packs,
-                above: None,
-                _mooncake_lock: mooncake_lock,
-            });
+        let Some((fsdir, fsdir_path)) = find_fsdir(&storage_path, fsdir_name)? else {
+            return Tree::open_without_fsdir(storage_path, fsdir_name, tenants, in_place);
         };
-        let place = |dir: &Dir| dir.attr().map(|attr| (attr.dev, attr.ino));
-        let parent = (place(&opened)? != place(&above)?).then_some(above);
-        // If the fsdir is ".", it is the storage directory itself, and its packs must not be listed twice.
-        let (packs, above) = if parent.is_none() {
-            (packs, None)
-        } else if open(&at, "")?.is_empty()? {
-            (open(&path, "../")?, None)
+        let storage = Dir::open_unmarked(&storage_path)?;
+        let parent = if is_same_directory(&fsdir, &storage)? { None } else { Some(storage) };
+        let (packs, unread_parent_packs) = if parent.is_some() {
+            choose_packs(&fsdir_path, &storage_path, in_place)?
         } else {
-            (open(&at, "")?, Some(open(&path, "../")?))
+            // The fsdir is the storage directory itself, whose packs must not be listed twice.
+            (open_packs(&storage_path, Location::Fsdir, in_place)?, None)
         };
+        let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(storage_path.display()))?;
         Ok(Tree {
-            _mooncake_lock: lock(&packs)?,
-            fsdir: opened,
-            path: at,
-            fsdir_name: fsdir.to_owned(),
+            fsdir,
+            path: fsdir_path,
+            fsdir_name: fsdir_name.to_owned(),
             parent,
             tenants,
             packs,
-            above,
+            unread_parent_packs,
+            _mooncake_lock: mooncake_lock,
+        })
+    }
+
+    /// Opens a storage directory that has no fsdir, and treats the directory itself as the fsdir. It must have readable
+    /// packs or, for an import, the directories of SGLang's ranks.
+    fn open_without_fsdir(
+        path: PathBuf,
+        fsdir_name: &Path,
+        tenants: TenantMap,
+        in_place: bool,
+    ) -> Result<Tree> {
+        let packs = open_packs(&path, Location::Fsdir, in_place)?;
+        let storage = Dir::open_unmarked(&path)?;
+        let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(path.display()))?;
+        let (readable, rejected) = packs.list()?;
+        if readable.is_empty()
+            && let Some(Rejected { path: name, why, .. }) = rejected.first()
+        {
+            let file_path = path.join(OsStr::from_bytes(name));
+            return Err(Error::new(Kind::Unsupported, format!("{}: {why}", file_path.display())));
+        }
+        let has_ranks = entries_of(&storage)?.iter().any(|entry| recognise::is_rank(&entry.name));
+        if readable.is_empty() && (in_place || !has_ranks) {
+            return Err(no_directory(&path, &storage, fsdir_name)?);
+        }
+        Ok(Tree {
+            fsdir: storage,
+            path,
+            fsdir_name: fsdir_name.to_owned(),
+            parent: None,
+            tenants,
+            packs,
+            unread_parent_packs: None,
+            _mooncake_lock: mooncake_lock,
         })
     }
 
@@ -156,8 +161,8 @@ impl Tree {
     fn list_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let list = || {
             let (packs, mut others) = self.packs.list()?;
-            if let Some(above) = &self.above {
-                others.extend(above.list_unread()?);
+            if let Some(parent_packs) = &self.unread_parent_packs {
+                others.extend(parent_packs.list_unread()?);
             }
             Ok((packs, others))
         };
@@ -166,36 +171,50 @@ impl Tree {
 
     /// Lists the directories, in the fsdir or beside it, that hold the values of another storage directory.
     fn nested(&self) -> Result<Vec<Rejected>> {
+        let mut nested = self.nested_in(&self.fsdir, Location::Fsdir)?;
+        if let Some(parent) = &self.parent {
+            nested.extend(self.nested_in(parent, Location::Parent)?);
+        }
+        Ok(nested)
+    }
+
+    fn nested_in(&self, dir: &Dir, location: Location) -> Result<Vec<Rejected>> {
         let mut nested = Vec::new();
-        for (dir, way) in [(Some(&self.fsdir), ""), (self.parent.as_ref(), "../")] {
-            let Some(dir) = dir else { continue };
-            for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
-                let has_values = match way {
-                    "" if entry.name == STAGING.as_bytes() => continue,
-                    // If the fsdir is the storage directory itself, a name such as `01` may be another storage directory.
-                    "" if recognise::is_level(&entry.name) && self.parent.is_none() => recognise::is_storage,
-                    "" if recognise::is_level(&entry.name) => continue,
-                    "../" if self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name) => continue,
-                    _ => recognise::holds_values,
-                };
-                let path = [way.as_bytes(), &entry.name].concat();
-                let named = |e: Error| e.context(self.display_path(&path));
-                if has_values(dir, &entry, &self.fsdir_name).map_err(named)? {
-                    nested.push(Rejected { path: path.into(), at: None, why: Why::Unlike });
-                }
+        for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
+            let path = location.path_of(&entry.name);
+            let has_values = self.has_foreign_values(dir, location, &entry);
+            if has_values.map_err(|e| e.context(self.display_path(&path)))? {
+                nested.push(Rejected { path: path.into(), at: None, why: Why::Unlike });
             }
         }
         Ok(nested)
+    }
+
+    /// Returns whether an entry of `dir`, which is at `location`, holds the values of another storage directory.
+    fn has_foreign_values(&self, dir: &Dir, location: Location, entry: &DirEntry) -> Result<bool> {
+        let has_shard_name = recognise::is_level(&entry.name);
+        let leads_to_fsdir = || self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name);
+        match location {
+            Location::Fsdir if entry.name == STAGING.as_bytes() => Ok(false),
+            // If the fsdir is the storage directory itself, a name such as `01` may be another storage directory.
+            Location::Fsdir if has_shard_name && self.parent.is_none() => {
+                recognise::is_storage(dir, entry, &self.fsdir_name)
+            }
+            Location::Fsdir if has_shard_name => Ok(false),
+            Location::Parent if leads_to_fsdir() => Ok(false),
+            Location::Fsdir | Location::Parent => recognise::holds_values(dir, entry, &self.fsdir_name),
+        }
     }
 
     /// Opens the directories of SGLang's ranks that have values. Returns each with its path from the fsdir.
     pub(in crate::store) fn ranks(&self) -> Result<Vec<(PathBuf, Tree)>> {
         let mut ranks = Vec::new();
         for Rejected { path, .. } in self.nested()? {
-            let way = PathBuf::from(OsStr::from_bytes(&path));
-            let dir = self.path.join(&way);
-            if way.file_name().is_some_and(|name| recognise::is_rank(name.as_bytes())) && !dir.is_symlink() {
-                ranks.push((way, Tree::open(&dir, &self.fsdir_name, self.tenants.clone())?));
+            let from_fsdir = PathBuf::from(OsStr::from_bytes(&path));
+            let dir = self.path.join(&from_fsdir);
+            let is_rank = from_fsdir.file_name().is_some_and(|name| recognise::is_rank(name.as_bytes()));
+            if is_rank && !dir.is_symlink() {
+                ranks.push((from_fsdir, Tree::open(&dir, &self.fsdir_name, self.tenants.clone())?));
             }
         }
         ranks.sort_by(|a, b| a.0.cmp(&b.0));
@@ -204,9 +223,9 @@ impl Tree {
 
     /// Converts a path that is relative to the fsdir into a path that is relative to the storage directory.
     pub(in crate::store) fn path_from_top(&self, at: &[u8]) -> PathBuf {
-        match at.strip_prefix(b"../") {
-            None if self.parent.is_some() => self.fsdir_name.join(OsStr::from_bytes(at)),
-            beside => OsStr::from_bytes(beside.unwrap_or(at)).into(),
+        match Location::split(at) {
+            (Location::Fsdir, rest) if self.parent.is_some() => self.fsdir_name.join(OsStr::from_bytes(rest)),
+            (_, rest) => OsStr::from_bytes(rest).into(),
         }
     }
 
@@ -222,8 +241,9 @@ impl Tree {
     pub fn display_path(&self, at: &[u8]) -> String {
         // If the fsdir is the storage directory itself, its path ends in ".". Collecting the components drops that dot.
         let path: PathBuf = self.path.components().collect();
-        match (at.strip_prefix(b"../"), path.parent()) {
-            (Some(beside), Some(above)) => format!("{}/{}", above.display(), beside.escape_ascii()),
+        let (location, rest) = Location::split(at);
+        match (location, path.parent()) {
+            (Location::Parent, Some(parent)) => format!("{}/{}", parent.display(), rest.escape_ascii()),
             _ => format!("{}/{}", path.display(), at.escape_ascii()),
         }
     }
@@ -361,13 +381,37 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     let Some(inside) = fsdir.to_str().filter(|name| !name.is_empty() && !fsdir.is_absolute()) else {
         return Ok(None);
     };
-    let above = Dir::open_unmarked(path)?;
-    let shown = path.join(fsdir);
-    let sentence = || format!("cannot use {} (give it alone, by its own path)", shown.display());
-    Ok(match above.read_dir(inside).map_err(|e| e.context(sentence()))? {
-        Some(found) => Some((found, shown)),
-        None => path.ends_with(fsdir).then(|| (above, path.to_owned())),
+    let storage = Dir::open_unmarked(path)?;
+    let fsdir_path = path.join(fsdir);
+    let sentence = || format!("cannot use {} (give it alone, by its own path)", fsdir_path.display());
+    Ok(match storage.read_dir(inside).map_err(|e| e.context(sentence()))? {
+        Some(found) => Some((found, fsdir_path)),
+        None => path.ends_with(fsdir).then(|| (storage, path.to_owned())),
     })
+}
+
+/// Durably creates the fsdir, with the owner and mode of the storage directory.
+fn create_fsdir(storage: &Dir, name: &Path) -> Result<()> {
+    let attr = storage.attr()?;
+    let fsdir = storage.ensure_dir(name.as_os_str().as_bytes(), attr.mode & 0o777)?;
+    os::chown(&fsdir, Some(attr.uid), Some(attr.gid))?;
+    storage.sync()
+}
+
+fn is_same_directory(a: &Dir, b: &Dir) -> Result<bool> {
+    let identity = |dir: &Dir| dir.attr().map(|attr| (attr.dev, attr.ino));
+    Ok(identity(a)? == identity(b)?)
+}
+
+fn open_packs(dir: &Path, location: Location, in_place: bool) -> Result<Packs> {
+    Ok(Packs::new(Dir::open_unmarked(dir)?, location, in_place))
+}
+
+/// Returns the packs to read, and the packs that are only reported. The parent's are read only if the fsdir has none.
+fn choose_packs(fsdir: &Path, parent: &Path, in_place: bool) -> Result<(Packs, Option<Packs>)> {
+    let in_fsdir = open_packs(fsdir, Location::Fsdir, in_place)?;
+    let in_parent = open_packs(parent, Location::Parent, in_place)?;
+    Ok(if in_fsdir.is_empty()? { (in_parent, None) } else { (in_fsdir, Some(in_parent)) })
 }
 
 /// Builds the error for a path that is not a Mooncake storage directory.
@@ -443,11 +487,11 @@ impl TreeWalk<'_> {
 
     /// Opens and lists the directory `name`. Returns `None` if it has vanished, or if it cannot be entered, which is
     /// reported as a rejected entry.
-    fn list(&self, above: &Dir, at: &[u8], name: &[u8]) -> Result<Option<(Dir, Vec<DirEntry>)>> {
+    fn list(&self, parent: &Dir, at: &[u8], name: &[u8]) -> Result<Option<(Dir, Vec<DirEntry>)>> {
         let path = child_path(at, name);
         let list = || -> Result<Option<(Dir, Vec<DirEntry>)>> {
             step!("legacy.list");
-            let Some(dir) = above.read_dir(name)? else { return Ok(None) };
+            let Some(dir) = parent.read_dir(name)? else { return Ok(None) };
             let entries = dir.entries_once()?;
             Ok(Some((dir, entries)))
         };
