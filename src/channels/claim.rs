@@ -1,6 +1,6 @@
 //! A supervisor's claim on its store. The store's lock is free between two daemons, and the claim outlasts that gap.
 //!
-//! The claim is a file in memory with the number of the mount's connection. So it ends with its supervisor, and keeps no drive busy.
+//! The claim is a memfd with the mount's FUSE connection number. It ends with its supervisor, and keeps no drive busy.
 
 use std::fs::File;
 use std::path::Path;
@@ -12,12 +12,12 @@ use crate::os::other_process::{self, is_same_file};
 
 const NAME: &str = "fencefs-claim";
 
-/// Claims the store of the mount with this connection, for as long as the result is held.
+/// Claims the store of the mount with this FUSE connection, for as long as the returned file stays open.
 pub(crate) fn make(connection: u32) -> Result<File> {
     memory::keep(NAME, connection.to_string().as_bytes())
 }
 
-/// The supervisors that claim a store, each with its mount. They may be in other mount namespaces.
+/// The pid and the mount of each supervisor that claims `store`. They may be in other mount namespaces.
 pub(crate) fn holders(store: &Path) -> impl Iterator<Item = (u32, MountEntry)> {
     let claims = other_process::pids().filter_map(|pid| Some((pid, claimed_mount(pid)?)));
     claims.filter(move |(pid, mount)| {

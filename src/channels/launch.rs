@@ -1,14 +1,14 @@
-//! What a daemon's command line and environment say beyond its options. Other processes read the command line from /proc.
+//! The internal options and environment variables that a supervisor gives a daemon. Others read the options in /proc.
 
 use std::time::Duration;
 
 use crate::os::other_process::command_line;
 
-/// Describes the FUSE connection that the daemon gets on stdin.
+/// The option that describes the FUSE connection which the daemon gets on stdin.
 pub(crate) const HANDED: &str = "--handed=";
-/// The same for an interim daemon. Other processes look for [`HANDED`], and so never take it for the store's daemon.
+/// Like [`HANDED`], for an interim daemon. The other name keeps processes from taking it for the store's daemon.
 pub(crate) const INTERIM: &str = "--interim=";
-/// Asks the program only to say whether it could serve.
+/// The option that makes the program only check whether it could serve the mount, and then exit.
 pub(crate) const TRIAL: &str = "--trial";
 /// Tells a daemon that its supervisor runs in the foreground, so that both log to stderr.
 pub(crate) const KEEP_STDERR: &str = "--keep-stderr";
@@ -22,7 +22,7 @@ pub(crate) const OUTAGE: &str = "FENCEFS_OUTAGE";
 
 /// How the cause of an outage begins if no daemon of the store starts.
 pub(crate) const NO_DAEMON: &str = "the daemon does not start: ";
-/// How it begins if the drive works, but a part of the store is gone. Every other cause lies in the drive.
+/// How an outage's cause begins if the drive works, but a part of the store is gone. All other causes lie in the drive.
 pub(crate) const DAMAGED_STORE: &str = "the store is damaged: ";
 
 /// Why a drive cannot serve.
@@ -34,12 +34,12 @@ pub(crate) struct Outage {
 }
 
 impl Outage {
-    /// The value of [`OUTAGE`].
+    /// Encodes the outage as the value of the environment variable [`OUTAGE`].
     pub(crate) fn to_variable(&self) -> String {
         format!("{} {}", self.pause.as_secs(), self.cause)
     }
 
-    /// What the supervisor has told this process.
+    /// The outage that the supervisor has passed to this process in [`OUTAGE`], if any.
     pub(crate) fn of_environment() -> Option<Outage> {
         let text = std::env::var(OUTAGE).ok()?;
         let (seconds, cause) = text.split_once(' ')?;
@@ -50,12 +50,12 @@ impl Outage {
     }
 }
 
-/// The value of a variable that is `true` or `false`.
+/// Reads an environment variable that is `true` or `false`. Returns `None` if it is unset or has another value.
 pub(crate) fn flag(variable: &str) -> Option<bool> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// The value of an option on a daemon's command line, where each is one word.
+/// Finds the word that begins with `prefix`, such as `--tenant=`, on a daemon's command line, and returns the rest of it.
 pub(crate) fn option_of(pid: u32, prefix: &str) -> Option<String> {
     command_line(pid).iter().find_map(|word| word.to_str()?.strip_prefix(prefix).map(str::to_owned))
 }

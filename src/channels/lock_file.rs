@@ -10,10 +10,10 @@ use rustix::io::Errno;
 use crate::error::{Error, Result};
 use crate::format::layout;
 
-/// Readers of every release ignore a longer note.
+/// The greatest length of the progress note, an xattr of the lock file. Readers of every release ignore a longer note.
 const NOTE_BYTES: usize = 128;
 
-/// The daemon's side. Dropping it removes the note.
+/// A daemon's handle for writing its progress to an xattr of the store's lock file. Dropping it removes the xattr.
 pub(crate) struct ProgressNote {
     lock: PathBuf,
     is_set: bool,
@@ -24,7 +24,7 @@ impl ProgressNote {
         ProgressNote { lock: store.join(layout::LOCK), is_set: false }
     }
 
-    /// If the note cannot be written, commands wait only for their usual time.
+    /// Writes the note. If that fails, waiting commands see no progress, and give up after their usual time limit.
     pub(crate) fn set(&mut self, phase: &str, count: u64) {
         let mut note = format!("{count} {phase}");
         while note.len() > NOTE_BYTES {
@@ -46,7 +46,7 @@ impl Drop for ProgressNote {
     }
 }
 
-/// The phase and the count in a lock file's note.
+/// Reads the phase and the count from the progress note of the lock file at `lock`.
 fn read(lock: &Path) -> Option<(String, u64)> {
     let mut bytes = [0; NOTE_BYTES];
     let length = rustix::fs::lgetxattr(lock, layout::PROGRESS_XATTR, &mut bytes[..]).ok()?;
@@ -59,10 +59,10 @@ pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
     read(&store.join(layout::LOCK))
 }
 
-/// Is told the phase and the count of a daemon's progress.
+/// A callback that receives the phase and the count of a daemon's progress.
 pub(crate) type Tell<'a> = &'a mut dyn FnMut(&str, u64);
 
-/// The waiting side: a time limit that begins again whenever the store's note changes.
+/// A time limit for a process that waits for a daemon. It restarts whenever the store's progress note changes.
 pub(crate) struct StallLimit {
     lock: PathBuf,
     limit: Duration,
@@ -88,12 +88,12 @@ impl StallLimit {
     }
 }
 
-/// The process that has locked a store last. Its ID may be that of another PID namespace.
+/// The pid of the process that locked the store last. It may be a pid of another PID namespace.
 pub(crate) fn last_holder(store: &Path) -> Option<u32> {
     std::fs::read_to_string(store.join(layout::LOCK)).ok()?.trim().parse().ok()
 }
 
-/// Whether nobody has a store; `None` where that cannot be seen.
+/// Whether no process has locked the store. Returns `None` if the lock file cannot be opened.
 pub(crate) fn is_free(store: &Path) -> Result<Option<bool>> {
     let Ok(lock) = std::fs::File::open(store.join(layout::LOCK)) else { return Ok(None) };
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared) {
@@ -103,15 +103,15 @@ pub(crate) fn is_free(store: &Path) -> Result<Option<bool>> {
     }
 }
 
-/// Whether the last daemon of a store, which is gone, has not closed it in order. An older version leaves no word, and who may not look
-/// there is told nothing.
+/// Whether the store's last daemon has exited without closing the store cleanly. Returns `false` if an older version left
+/// no such mark on the lock file, or if the caller may not read the mark.
 pub(crate) fn was_left_open(store: &Path) -> Result<bool> {
     let mut word = [0; 1];
     let is_open = match rustix::fs::getxattr(store.join(layout::LOCK), layout::CLOSED_XATTR, &mut word[..]) {
         Ok(_) => word == *b"0",
         Err(e) => e == Errno::IO,
     };
-    // Another daemon may have opened it since.
+    // Another daemon may have opened the store since then, which also marks it as open.
     Ok(is_open && is_free(store)? != Some(false))
 }
 

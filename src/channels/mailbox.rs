@@ -20,21 +20,21 @@ const APPLIED: u8 = b'+';
 const REFUSED: u8 = b'-';
 const NEEDS_HAND_OVER: u8 = b'>';
 
-/// The name of a mailbox among its owner's descriptors.
+/// The name of the mailbox's memfd, by which a command finds it among the descriptors of the process `owner`.
 fn name(owner: u32) -> String {
     format!("fencefs-reload-{owner}")
 }
 
-/// The result of a request.
+/// The answer of a supervisor or daemon to a request for a reload.
 pub(crate) enum Answer {
     Applied,
-    /// Nothing has changed, for this reason.
+    /// The reload has failed for this reason, and nothing has changed.
     Refused(String),
     /// The daemon has changed nothing, and the command must ask the supervisor.
     NeedsHandOver,
 }
 
-/// Either side's handle of the file.
+/// An open mailbox file. Both its owner and the reloading command use this type.
 pub(crate) struct Mailbox(File);
 
 impl Mailbox {
@@ -51,7 +51,7 @@ impl Mailbox {
     /// Keeps other commands from reloading until the mailbox is dropped.
     pub(crate) fn lock(&self) -> Result<()> {
         match lock_exclusive(&self.0)? {
-            // The lock must not revive the request of a command that has ended.
+            // Empty the mailbox, or our lock would make the request of a command that has ended look valid again.
             true => self.write(EMPTY, &[]),
             false => Err(Error::new(Kind::Busy, "another reload is under way")),
         }
@@ -63,7 +63,7 @@ impl Mailbox {
         self.write(REQUESTED, argv.join(OsStr::new("\0")).as_bytes())
     }
 
-    /// The answer, if it has been given.
+    /// The answer to the request, or `None` while the mailbox's owner has not given it.
     pub(crate) fn outcome(&self) -> Result<Option<Answer>> {
         Ok(match self.read()? {
             (APPLIED, _) => Some(Answer::Applied),
@@ -73,7 +73,7 @@ impl Mailbox {
         })
     }
 
-    /// Takes the arguments of a new request.
+    /// Returns the arguments of a new request whose command still waits, if there is one, and marks it as taken.
     pub(crate) fn take(&self) -> Result<Option<Vec<OsString>>> {
         let (state, words) = self.read()?;
         let argv: Vec<OsString> =
@@ -85,7 +85,7 @@ impl Mailbox {
         self.write(TAKEN, &[]).map(|()| Some(argv))
     }
 
-    /// Whether the command still waits whose request was taken last.
+    /// Whether the command that left the last taken request is still waiting for the answer.
     pub(crate) fn is_awaited(&self) -> Result<bool> {
         Ok(self.read()?.0 == TAKEN && memory::is_locked(&self.0)?)
     }
@@ -100,12 +100,12 @@ impl Mailbox {
         }
     }
 
-    /// The state and its text. The other side may be writing, which shows as [`EMPTY`] or as the state before.
+    /// Reads the state byte and its text. While the other process writes, the state is [`EMPTY`] or the previous one.
     fn read(&self) -> Result<(u8, Vec<u8>)> {
         let mut file = &self.0;
         let mut state = [EMPTY];
         let mut text = Vec::new();
-        // The state first: the text that belongs to it is complete by then.
+        // Read the state first. It is written last, so its text is complete by then.
         let read = file.read_at(&mut state, 0).and_then(|_| file.seek(SeekFrom::Start(1)));
         read.and_then(|_| file.read_to_end(&mut text))
             .map_err(|e| Error::os("cannot read the state of a reload", e))?;

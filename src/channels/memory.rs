@@ -1,4 +1,4 @@
-//! Files in memory. One process keeps each open under a known name, and the others open it through /proc.
+//! Files in memory (memfds). One process keeps each open under a known name, and the others open it through /proc.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -8,27 +8,27 @@ use rustix::fs::FlockOperation;
 use crate::error::{Error, Result};
 use crate::os::{self, other_process};
 
-/// The journal in which each daemon tells the next one what the kernel knows. The supervisor makes it.
+/// The journal in which each daemon records the kernel's view of the mount for the next daemon. The supervisor makes it.
 pub(crate) const JOURNAL: &str = "fencefs-known";
-/// What a daemon answered to the kernel's first message, for a supervisor that takes its mount over.
+/// The daemon's reply to FUSE_INIT. A supervisor that takes the mount over reads it.
 pub(crate) const ANSWER: &str = "fencefs-answer";
 /// An empty file by which a supervisor says that it can start any number of daemons.
 pub(crate) const NO_LIMIT: &str = "fencefs-no-limit";
 /// The outline of the store that served last, as JSON. The supervisor makes the file, and its daemons write it.
 pub(crate) const OUTLINE: &str = "fencefs-outline";
-/// The content of the files of settings that are in force, as JSON. The supervisor makes the file, and its daemons write it.
+/// The tenants file and the coordinator's file in force, as JSON. The supervisor makes it, and its daemons write it.
 pub(crate) const FILES: &str = "fencefs-files";
-/// A file by which a supervisor says that it stops its daemon only after it has written a byte there.
+/// The supervisor writes a byte to this file before it stops its daemon, which can thus tell who has sent the signal.
 pub(crate) const STOPPING: &str = "fencefs-stopping";
 
-/// Makes a file with this content. Others can find it for as long as the result is held.
+/// Makes a memfd with this name and content. Other processes can find it for as long as the returned file stays open.
 pub(crate) fn keep(name: &str, content: &[u8]) -> Result<File> {
     let mut file = os::memory_file(name)?;
     file.write_all(content).map_err(|e| Error::os(format!("cannot write the file {name} in memory"), e))?;
     Ok(file)
 }
 
-/// Opens a file that another process keeps.
+/// Opens the memfd with this name that the process `pid` keeps open.
 pub(crate) fn find(pid: u32, name: &str) -> Option<File> {
     let number = other_process::descriptor_number(pid, format!("/memfd:{name} (deleted)").as_ref())?;
     OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/fd/{number}")).ok()
@@ -41,7 +41,7 @@ pub(super) fn is_locked(file: &File) -> Result<bool> {
     Ok(!is_free)
 }
 
-/// Held by a daemon without a supervisor while it serves. The file is its guard's stdout, and is emptied on drop.
+/// A memfd that is not empty while an unsupervised daemon serves. It is the guard's stdout, and is emptied on drop.
 pub(crate) struct RunningMark(pub(crate) File);
 
 impl RunningMark {

@@ -30,17 +30,17 @@ impl Offer {
         memory_file(&offer_name(std::process::id())).map(Offer)
     }
 
-    /// Whether a successor is taking the mount over, or has taken it and still runs.
+    /// Whether a successor has locked the offer: it is taking the mount over, or has taken it and still runs.
     pub(crate) fn is_claimed(&self) -> Result<bool> {
         memory::is_locked(&self.0)
     }
 
-    /// Keeps successors away until [`Offer::renew`] or [`Offer::is_claimed`]. Returns `false` if one has come already.
+    /// Locks out successors until [`Offer::renew`] or [`Offer::is_claimed`]. Returns `false` if one has come already.
     pub(crate) fn withhold(&self) -> Result<bool> {
         lock_exclusive(&self.0)
     }
 
-    /// Ends [`Offer::withhold`].
+    /// Releases the lock of [`Offer::withhold`], so that a successor can claim the mount again.
     pub(crate) fn renew(&self) -> Result<()> {
         self.is_claimed().map(drop)
     }
@@ -56,12 +56,12 @@ impl Offer {
     }
 }
 
-/// The successor's side: the supervisor that has the mount now.
+/// A successor's claim on the supervisor that has the mount now.
 #[derive(Debug)]
 pub(crate) struct Predecessor {
     lock: File,
     pub(crate) process: OtherProcess,
-    /// A supervisor of version 0.1 has none.
+    /// False for a supervisor of version 0.1, which makes no offer and is controlled by signals instead.
     has_offer: bool,
 }
 
@@ -72,7 +72,7 @@ impl Predecessor {
         let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
         let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
         let has_offer = offer.is_some();
-        // Without an offer, any file will do that rival successors would lock too.
+        // Without an offer, lock any file that competing successors would lock too.
         let lock = offer.or_else(|| memory::find(daemon, memory::ANSWER));
         let lock = lock.or_else(|| File::open(format!("/proc/{daemon}")).ok()).ok_or_else(ended)?;
         if !lock_exclusive(&lock)? {
@@ -82,19 +82,19 @@ impl Predecessor {
         predecessor.signal(Signal::STOP).map(|()| predecessor)
     }
 
-    /// To be called once its daemon has let go. Returns the claim if the predecessor would resume when that is dropped.
+    /// Call this once the old daemon has released the mount. Returns the claim, or kills a predecessor that has no offer.
     pub(crate) fn displace(self) -> Result<Option<Predecessor>> {
-        // Any other signal would have it unmount.
+        // Any signal but SIGKILL would make a supervisor without an offer unmount.
         self.signal(Signal::KILL)?;
         Ok(self.has_offer.then_some(self))
     }
 
-    /// Tells it that the successor's daemon serves the mount.
+    /// Tells the old supervisor that the successor's daemon serves the mount.
     pub(crate) fn confirm(&self) -> Result<()> {
         self.lock.write_all_at(b"1", 0).map_err(|e| Error::os("cannot confirm the take-over", e))
     }
 
-    /// Asks it to take the mount back. A supervisor up to version 0.5 exits instead.
+    /// Asks the old supervisor to take the mount back. A supervisor up to version 0.5 exits instead.
     pub(crate) fn recall(&self) -> Result<()> {
         let failed = |e| Error::os("cannot give the mount back", e);
         self.lock.write_all_at(b"2", 1).map_err(failed)?;

@@ -21,18 +21,18 @@ use super::signals;
 use crate::error::{Error, Kind, Result};
 use crate::printable::one_line;
 
-/// The daemon's end: how it tells its parent.
+/// The daemon's end of the pipe, through which it reports to its parent: the supervisor or the mount command.
 pub(crate) struct Ready {
-    /// Our end of the pipe. A supervisor takes its closing for our exit, so it stays open.
+    /// A supervisor takes the closing of the pipe for the daemon's exit, so the pipe stays open.
     pipe: File,
-    /// Until the parent knows whether the mount is live.
+    /// True until the parent has been told that the mount is live.
     is_waiting: AtomicBool,
 }
 
 impl Ready {
-    /// Takes the pipe off stdout, so that nothing else ever writes to it and no child inherits it. To be called by the main
-    /// thread. Until the mount is live the daemon ends with who started it: it may wait for long, with the store taken, and
-    /// nobody would know of it.
+    /// Takes the pipe off stdout, so that nothing else writes to it and no child inherits it. Call it on the main thread.
+    /// Until the mount is live, the daemon gets SIGTERM when its parent dies. Otherwise it might wait for long with the
+    /// store locked, and nobody would know of it.
     pub(crate) fn take() -> Result<Self> {
         end_with_parent(Some(signals::STOP))?;
         let failed = |e| Error::os("cannot open the pipe to the mount command", e);
@@ -41,7 +41,7 @@ impl Ready {
         Ok(Ready { pipe: pipe.into(), is_waiting: true.into() })
     }
 
-    /// Whether the parent still waits for an answer.
+    /// Whether the parent is still waiting to hear that the mount is live.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_waiting.load(Ordering::Relaxed)
     }
@@ -51,12 +51,12 @@ impl Ready {
         (&self.pipe).write_all(format!("{}\n", one_line(line)).as_bytes())
     }
 
-    /// Tells how far a long step is. A parent that is gone is found out by [`Ready::live`].
+    /// Reports the progress of a long step. A failed write is ignored: [`Ready::live`] finds out if the parent is gone.
     pub(crate) fn progress(&self, phase: &str, count: u64) {
         drop(self.say(&format!("progress {phase} {count}")));
     }
 
-    /// Says what the next daemon of the connection must answer the kernel as well.
+    /// Sends the supervisor this daemon's reply to FUSE_INIT, which the connection's next daemon must keep to.
     pub(crate) fn answered(&self, answer: &[u8]) {
         drop(self.say(&format!("answer {}", STANDARD_NO_PAD.encode(answer))));
     }
@@ -84,7 +84,7 @@ impl Ready {
         drop(self.say(&format!("stand-in {cause}")));
     }
 
-    /// Leaves the terminal and says that the mount is live; an error if nobody is there to hear it.
+    /// Detaches from the terminal, and reports that the mount is live. Fails if the parent has exited.
     pub(crate) fn live(&self, log_file: Option<&File>) -> Result<()> {
         let failed = |e: rustix::io::Errno| Error::os("cannot detach from the terminal", e);
         rustix::stdio::dup2_stderr(log_file.unwrap_or(&dev_null()?)).map_err(failed)?;
@@ -92,7 +92,7 @@ impl Ready {
         self.live_here()
     }
 
-    /// Says that the mount is live, and stays where it is.
+    /// Reports that the mount is live, without leaving the session or redirecting stderr.
     pub(crate) fn live_here(&self) -> Result<()> {
         self.is_waiting.store(false, Ordering::Relaxed);
         end_with_parent(None)?;
@@ -100,7 +100,7 @@ impl Ready {
         self.say("ready").map_err(|e| Error::new(Kind::NotFound, format!("{what}: {e}")))
     }
 
-    /// Says why there will be no mount.
+    /// Reports the error for which the mount has failed.
     pub(crate) fn failed(&self, error: &Error) {
         if let Err(e) = self.say(&format!("error: {error}")) {
             log::error!("{error} (cannot report this to the mount command: {e})");
@@ -113,7 +113,7 @@ fn end_with_parent(signal: Option<Signal>) -> Result<()> {
         .map_err(|e| Error::os("cannot set the daemon's parent-death signal", e))
 }
 
-/// One line of a daemon.
+/// A line that a daemon has written to the pipe, parsed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     Progress { phase: String, count: u64 },
@@ -127,7 +127,7 @@ pub(crate) enum Line {
 }
 
 impl Line {
-    /// What is not understood says nothing.
+    /// Returns `None` for a line that this version does not understand.
     fn parse(line: &str) -> Option<Line> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
@@ -152,7 +152,7 @@ pub(crate) fn lines(pipe: impl Read) -> impl Iterator<Item = Line> {
     BufReader::new(pipe).lines().map_while(|line| line.ok()).filter_map(|line| Line::parse(&line))
 }
 
-/// Reads until the daemon has said whether it serves, and passes its progress to `tell`. Returns `None` if it ends first.
+/// Reads until the daemon reports success or an error, and passes its progress to `tell`. Returns `None` if it exits first.
 pub(crate) fn outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
     for line in lines(pipe) {
         match line {

@@ -13,13 +13,13 @@ pub(crate) const HAND_OVER: Signal = Signal::USR1;
 /// Tells a daemon that its mailbox has a request.
 pub(crate) const RELOAD_IN_PLACE: Signal = Signal::USR2;
 
-/// Catches the signals that ask for a stop, and these others.
+/// Installs handlers for SIGTERM, SIGINT and SIGHUP, which ask for a stop, and for the signals in `others`.
 pub(crate) fn catch(others: &[Signal]) -> Result<Signals> {
     Signals::new([SIGTERM, SIGINT, SIGHUP].into_iter().chain(others.iter().map(|signal| signal.as_raw())))
         .map_err(|e| Error::os("cannot install signal handlers", e))
 }
 
-/// Waits for each caught signal. A hangup counts only in the foreground.
+/// A blocking iterator over the caught signals. It skips SIGHUP if the process runs in the background.
 pub(crate) fn received(caught: &mut Signals, in_background: bool) -> impl Iterator<Item = Signal> {
     caught
         .forever()

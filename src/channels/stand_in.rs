@@ -12,20 +12,19 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use crate::error::{Error, Result};
 use crate::os::other_process;
 
-/// Other processes recognise the descriptor by this path, which is the directory's in its tmpfs.
+/// The directory's path within its tmpfs. Other processes recognise the descriptor by this path in /proc.
 const PATH: &str = "/fencefs-stand-in";
-/// The file for the text of a tenants file. It lies beside the directory, which is a store.
+/// The file that keeps the text of a tenants file. It lies beside the stand-in's directory, since that is a store.
 const TENANTS: &str = "../tenants";
 /// The options of the tmpfs. It takes memory only for what it holds.
 const LIMITS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// An open directory of a stand-in.
 #[derive(Debug)]
 pub(crate) struct StandInDir(OwnedFd);
 
 impl StandInDir {
-    /// Makes an empty one.
+    /// Makes an empty stand-in directory in a new tmpfs.
     pub(crate) fn new() -> Result<StandInDir> {
         let made = || {
             let context = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -41,13 +40,13 @@ impl StandInDir {
         made().map(StandInDir).map_err(|e| Error::os("cannot make a tmpfs to stand in for the drive", e))
     }
 
-    /// Opens the one that another process has open.
+    /// Opens the stand-in directory that the process `pid` has open, if it has one.
     pub(crate) fn of(pid: u32) -> Option<StandInDir> {
         let number = other_process::descriptor_number(pid, Path::new(PATH))?;
         rustix::fs::open(format!("/proc/{pid}/fd/{number}"), FLAGS, Mode::empty()).ok().map(StandInDir)
     }
 
-    /// Renames it, so that no process takes a descriptor that is still open for that of a stand-in.
+    /// Renames the directory, so that no process mistakes a descriptor of it that is still open for that of a stand-in.
     pub(crate) fn retire(&self) -> Result<()> {
         let renamed = rustix::fs::renameat(&self.0, format!("..{PATH}"), &self.0, "../retired");
         renamed.map_err(|e| Error::os("cannot retire the stand-in", e))
@@ -61,12 +60,12 @@ impl StandInDir {
         kept.map_err(|e| Error::os("cannot keep the tenants file for the store", e))
     }
 
-    /// The text of the last [`StandInDir::keep_tenants`].
+    /// The text that [`StandInDir::keep_tenants`] has saved last, if any.
     pub(crate) fn tenants(&self) -> Option<String> {
         std::fs::read_to_string(self.path().join(TENANTS)).ok()
     }
 
-    /// A path that leads there from this process, for as long as `self` lives.
+    /// A path by which this process reaches the directory, for as long as `self` lives.
     pub(crate) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }

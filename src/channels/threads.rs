@@ -5,23 +5,23 @@
 
 use crate::os::process::{self, blocked_threads};
 
-/// The threads that may outlive their daemon.
+/// The name of a daemon's threads that may stay blocked in the kernel after its death, as in invalidating an entry.
 pub const HELD_THREADS: &str = "fencefs-forget";
-/// Wakes an event loop for a hand-over.
+/// The name of the thread that wakes an event loop for a hand-over.
 pub(crate) const LEAVE: &str = "fencefs-leave";
-/// Invalidates inodes after a hand-over.
+/// The name of the thread that invalidates inodes after a hand-over.
 pub(crate) const SWEEP: &str = "fencefs-sweep";
-/// Stops the descriptors of a discarded value.
+/// The name of the thread that cuts off the open descriptors of a discarded value.
 pub(crate) const CUT_OFF: &str = "fencefs-cut-off";
 /// The threads that can wait for the daemon's own mount.
 const CALLERS: [&str; 3] = [LEAVE, SWEEP, CUT_OFF];
 
-/// Whether a thread waits for the disk, as in a long sync.
+/// Whether a thread of the daemon `pid` is blocked on the disk, as in a long sync.
 pub(crate) fn wait_for_disk(pid: u32) -> bool {
     blocked_threads(pid).iter().any(|name| name != HELD_THREADS && !CALLERS.contains(&name.as_str()))
 }
 
-/// Whether a thread waits for the daemon's own answer.
+/// Whether a thread of the daemon `pid` is blocked in a call on that daemon's own mount.
 pub(crate) fn wait_for_own_mount(pid: u32) -> bool {
     blocked_threads(pid).iter().any(|name| CALLERS.contains(&name.as_str()))
 }

@@ -1,4 +1,4 @@
-//! `fencefs bump`: an operator's word that the ledger of a fleet counts as it is, though it went backwards.
+//! `fencefs bump`: makes a fleet accept its ledger again, although a restore of etcd has set it back.
 //!
 //! # A restored ledger (docs/reference/removals.md)
 //!
@@ -39,7 +39,6 @@ pub(super) struct BumpArgs {
     json: bool,
 }
 
-/// Bumps.
 pub(super) fn run(args: &BumpArgs) -> Result<()> {
     let words = args.coordinator.clone().unwrap_or_default();
     let Coordinator::Etcd(settings) = coordinator::read(words, args.coordinator_file.as_deref())? else {

@@ -18,7 +18,7 @@ use crate::error::Result;
 const FEED: &str = ".fencefs/events";
 /// Longer than any line, so that each read returns whole lines.
 const BUFFER_BYTES: usize = 1 << 20;
-/// A daemon that crashes wakes nobody: the feed is read at least this often.
+/// The feed is read at least this often, since a daemon that crashes does not wake a reader in poll(2).
 const POLL_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// Print evictions, expiries and removals as they happen, as one JSON object per line
@@ -32,7 +32,7 @@ pub(super) struct EventsArgs {
 pub(super) fn run(args: &EventsArgs) -> Result<()> {
     let path = args.mountpoint.join(FEED);
     loop {
-        // This explains a path that is no mount, and a daemon that does not answer.
+        // Read the status first, for a clear error if the path is no mount or the daemon does not answer.
         control_client::tell_of_stand_in(&control_client::status(&args.mountpoint)?);
         let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
         match print_feed(feed.map_err(cannot("open", &path))?)? {
@@ -63,7 +63,7 @@ fn print_feed(mut feed: File) -> Result<io::Result<()>> {
     }
 }
 
-/// Gives the readers of a mount's feed end of file, if one of its holders is a reader; whether it did.
+/// If one of `holders` reads the mount's event feed, has the daemon send all readers EOF. Returns whether it did so.
 pub(super) fn end_feed(mountpoint: &Path, holders: &[Holder]) -> bool {
     let descriptors =
         holders.iter().filter_map(|holder| fs::read_dir(format!("/proc/{}/fd", holder.pid)).ok());

@@ -44,7 +44,6 @@ fn share(text: &str) -> Result<u8> {
     }
 }
 
-/// Evicts.
 pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
     let line = format!("evict to={}", args.to);
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line)?;
@@ -52,7 +51,7 @@ pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
     Ok(print(if args.json { reply.json_line() } else { human(&reply) })?)
 }
 
-/// `3 keys evicted: 1 GiB of 2 GiB is used`, and why it is not less.
+/// The result for people, such as `3 keys evicted: 1 GiB of 2 GiB is used`, with the reason if the target was not reached.
 fn human(reply: &Evicted) -> String {
     let used = format_size(reply.used_bytes);
     let quota = format_size(reply.quota_bytes);

@@ -1,4 +1,4 @@
-//! `fencefs forget`: an operator's word that a storage identity never comes back.
+//! `fencefs forget`: retires a store that will never come back, so that removals stop waiting for it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::shared::{closing, mountpoint};
 use crate::control::removals::forget_at;
 use crate::error::Result;
 
-/// How long the daemon may take to find out whether that of the storage runs.
+/// How long our daemon may take to find out whether the daemon of the store to be retired still runs.
 const ABSENCE_WAIT: Duration = Duration::from_secs(40);
 
 /// Permanently drop a lost host's store from the fleet, so that removals stop waiting for it
@@ -33,7 +33,7 @@ pub(super) struct ForgetArgs {
     force: bool,
 }
 
-/// Forgets, through the daemon where one serves the store.
+/// Retires the store, directly in the ledger if the path is a store's directory, and otherwise through the mount's daemon.
 pub(super) fn run(args: &ForgetArgs) -> Result<()> {
     if ask_patiently(Task::Store, &args.place, ANSWER_WAIT)?.unwrap_or(false) {
         let store = mountpoint::resolve_new(&args.place)?;

@@ -1,4 +1,4 @@
-//! `fencefs fsck`: whether a store that is not mounted is as it should be, and repairs.
+//! `fencefs fsck`: checks a store that is not mounted, and repairs it on request.
 //!
 //! # fsck (docs/reference/formats.md)
 //!
@@ -68,7 +68,7 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check};
 
-/// Every error that was found was repaired.
+/// The exit status if errors were found, and all of them were repaired.
 const REPAIRED: u8 = 4;
 
 /// Check a store that is not mounted, and optionally repair it
@@ -93,7 +93,6 @@ const AFTER_HELP: &str = "\
 Exit status: 0 if there are no errors, 1 if errors remain, 4 if all errors were repaired.
 Warnings, such as foreign files or records quarantined earlier, need no repair and do not change the exit status.";
 
-/// Checks, and says what was found.
 pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
     let options = FsckOptions { repair: args.repair, verify_data: args.verify_data };
     let found = Findings { progress: Mutex::new(Progress::new()), findings: Mutex::default() };
@@ -116,7 +115,7 @@ pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
     }
 }
 
-/// Kept until the end, so that they come in order whatever the threads did.
+/// Collects the findings of the checking threads, so that they can be printed sorted by path at the end.
 struct Findings {
     progress: Mutex<Progress>,
     findings: Mutex<Vec<FsckFinding>>,
@@ -128,7 +127,7 @@ impl Report for Findings {
     }
 
     fn progress(&self, phase: &str, count: u64) {
-        // Whoever finds it taken is not the only one who counts.
+        // Skip this update if another thread is showing its own progress right now.
         if let Some(mut progress) = self.progress.try_lock() {
             progress.update(phase, count);
         }
@@ -186,7 +185,7 @@ fn human(options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) 
     if options.verify_data {
         text.push_str(&format!("{verified} contents verified, {unverifiable} without a checksum\n"));
     }
-    // Without the ledger nothing is repaired.
+    // Do not suggest `--repair` if the ledger is faulty, since nothing can be repaired without it.
     let is_known = !findings.iter().any(|f| f.what == FsckIssue::Ledger && f.path == layout::LEDGER);
     if !options.repair && is_known && findings.iter().any(|f| f.what.can_be_repaired()) {
         text.push_str("repair with --repair\n");

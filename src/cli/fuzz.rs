@@ -1,4 +1,4 @@
-//! (tests, feature `fuzzing`) What people, fstab and the kernel tell a command.
+//! (tests, feature `fuzzing`) Fuzz targets for the commands' parsers: mount options, control replies and mountinfo.
 
 use clap::CommandFactory;
 
@@ -7,7 +7,7 @@ use super::shared::control_client;
 use super::{Cli, parse};
 use crate::os::mountinfo;
 
-/// The words of `-o`, alone and as part of a command line.
+/// Parses `bytes` as the list of `-o`, alone and within a command line, and also as a reply of the control file.
 pub fn options(bytes: &[u8]) {
     let Ok(list) = std::str::from_utf8(bytes) else { return };
     let expanded = fstab::expand(&mut Cli::command(), vec![list.to_owned()]);
@@ -17,7 +17,7 @@ pub fn options(bytes: &[u8]) {
     control_client::parses(list);
 }
 
-/// `/proc/self/mountinfo`.
+/// Parses `bytes` as the content of `/proc/self/mountinfo`.
 pub fn mountinfo(bytes: &[u8]) {
     let lines = bytes.split(|b| *b == b'\n').count();
     assert!(mountinfo::parse(bytes).len() <= lines);

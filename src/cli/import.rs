@@ -1,4 +1,4 @@
-//! `fencefs import`: a Mooncake directory's values into a store that is not mounted.
+//! `fencefs import`: copies a Mooncake directory's values into a store that is not mounted.
 //!
 //! # Import (docs/reference/migration.md)
 //!
@@ -140,7 +140,7 @@ Nothing is evicted to make room. If an import is interrupted, run it again: it s
 Exit status: 0 if the store has every value of DIR, otherwise 1.";
 
 impl ImportArgs {
-    /// Refuses values that are right alone and wrong together.
+    /// Refuses combinations of options that are each valid alone, such as a low watermark above the high one.
     pub(super) fn check(&self) -> Result<()> {
         self.quota.quota(&self.store)?;
         self.tenants().map(drop)
@@ -156,11 +156,10 @@ impl ImportArgs {
     }
 }
 
-/// Copies, and says what was done and what was not.
 pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     let sources = Sources::below(Tree::open(&args.from, &args.fsdir, args.tenants()?)?)?;
     sources.paths().try_for_each(|fsdir| keep_apart(&args.store, fsdir))?;
-    // Modes are those of the directory's files.
+    // Clear the umask, so that the imported files keep the modes that they have in Mooncake's directory.
     rustix::process::umask(rustix::fs::Mode::empty());
     let mut shown = Progress::new();
     let update = &mut |phase: &str, count| shown.update(phase, count);
@@ -182,8 +181,8 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     if summary.left() == 0 { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
-/// A store in the directory, or the other way round, would be read as records, or change what is only to be read. A
-/// mount is no store.
+/// Refuses a store inside Mooncake's directory or the reverse: the import would read the store's files as values, or would
+/// write into its source. Also refuses a store path that lies in a fencefs mount.
 fn keep_apart(store: &Path, fsdir: &Path) -> Result<()> {
     let store = mountpoint::resolve_new(store)?;
     mountpoint::refuse_a_mount(&store)?;

@@ -1,4 +1,4 @@
-//! `fencefs list`: what is mounted where. No daemon is asked, so a dead one does not hold it up.
+//! `fencefs list`: lists the fencefs mounts and their stores. It asks no daemon, so a dead one cannot block it.
 //!
 //! # list (docs/reference/formats.md)
 //!
@@ -20,7 +20,7 @@ pub(super) struct ListArgs {
     json: bool,
 }
 
-/// Lists them, in the order of mounting.
+/// Prints the fencefs mounts, in the order in which they were mounted.
 pub(super) fn run(args: &ListArgs) -> Result<()> {
     let mut mounts = mountinfo::read()?;
     mounts.retain(MountEntry::is_fencefs);

@@ -1,8 +1,8 @@
 //! Commands for people: the clap tree, a file or folder for each command, and `shared` for what several of them use.
 //!
-//! The only layer that prints. Results go to stdout, errors to stderr as one line `fencefs: what: why`; exit status 0
-//! is done, 1 failed, 2 a command line that means nothing (clap prints why), 3 the daemon did not answer; `fsck` also 4,
-//! all repaired.
+//! This is the only layer that prints. Results go to stdout, and errors to stderr as one line `fencefs: what: why`. The
+//! exit status is 0 for success, 1 for a failure, 2 for an invalid command line (clap prints why), and 3 if the daemon did
+//! not answer. `fsck` exits with 4 if it has repaired all errors.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -98,7 +98,7 @@ enum Command {
     BenchLoad(bench::script::LoadArgs),
 }
 
-/// The commands as a tree, for who makes manual pages and completions of it.
+/// The clap tree of all commands, from which the manual pages and shell completions are generated.
 pub fn tree() -> clap::Command {
     Cli::command()
 }
@@ -116,11 +116,11 @@ fn run_and_report() -> ExitCode {
         Err(Stop::Status(status)) => ExitCode::from(status),
         Err(Stop::Usage(e)) => {
             let status = u8::try_from(e.exit_code()).unwrap_or(2);
-            // Help that nobody can read any more is no failure.
+            // A failure to print the help, as to a closed pipe, does not change the exit status.
             drop(e.print());
             ExitCode::from(status)
         }
-        // Who reads the result has seen enough (`| head`): nothing to complain about.
+        // The reader of stdout has closed it, as `| head` does. That needs no error message.
         Err(Stop::Failed(e)) if e.kind() == Kind::Io(libc::EPIPE) => ExitCode::FAILURE,
         Err(Stop::Failed(e)) => {
             complain(&e.to_string());
@@ -144,7 +144,7 @@ fn dispatch(argv: Vec<OsString>) -> Result<(), Stop> {
     run(parse(argv).map_err(Stop::Usage)?)
 }
 
-/// Why the exit status may not be 0.
+/// Why a command ends early. Each variant decides the exit status and what is still to be printed.
 enum Stop {
     Usage(clap::Error),
     Failed(Error),
@@ -158,7 +158,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// A parsed command line, with what the daemon of a `mount` is started with.
+/// A parsed command line. For `mount`, it also has the arguments with which the daemon is started.
 struct Parsed {
     command: Command,
     daemon_argv: Vec<OsString>,
@@ -166,7 +166,7 @@ struct Parsed {
     is_json: bool,
 }
 
-/// Parses a `mount` again with the options of `-o` before the others, and then with the preset's before those. The last one wins.
+/// Parses a command line. For `mount`, explicit options override those of `-o`, which override those of the preset.
 fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     let mut root = Cli::command();
     let mut matches = match root.try_get_matches_from_mut(&argv) {
@@ -206,7 +206,7 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     Ok(Parsed { command, daemon_argv, is_json })
 }
 
-/// Improves clap's guess at an unknown command: it answers the known intents, and suggests no internal command.
+/// Improves clap's error for an unknown command: gives advice for common guesses, and suggests no hidden command.
 fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Error {
     let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
     let advice = match typed.as_str() {
@@ -245,12 +245,12 @@ fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<
     }
 }
 
-/// Runs a command. Who asked for JSON has that where there is no result as well, as the control file would say it.
+/// Runs a command. With `--json`, a failure is also printed on stdout, in the form of the control file's error replies.
 fn run(parsed: Parsed) -> Result<(), Stop> {
     let is_json = parsed.is_json;
     match carry_out(parsed) {
         Err(Stop::Failed(e)) if is_json && e.kind() != Kind::Io(libc::EPIPE) => {
-            // What is said on stderr is the first error, whatever becomes of this.
+            // Ignore a failure to print, so that stderr still reports the original error.
             drop(print(reply::failure(&e)));
             Err(e.into())
         }
@@ -289,17 +289,17 @@ fn carry_out(parsed: Parsed) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Makes the error "cannot VERB PATH".
+/// Returns a function for `map_err` that turns an OS error into the error "cannot VERB PATH".
 fn cannot<E: Into<std::io::Error>>(verb: &str, path: &Path) -> impl Fn(E) -> Error + Copy {
     move |e| Error::os(format!("cannot {verb} {}", path.display()), e)
 }
 
-/// Writes lines to stdout; a reader that went away is an error, not a panic. No text may have a terminal do anything.
+/// Writes lines to stdout, with control characters escaped. A closed stdout gives an error, not a panic.
 fn print(text: impl AsRef<str>) -> Result<()> {
     draw(&printable::lines(text.as_ref()))
 }
 
-/// Writes to stdout what a terminal is to obey.
+/// Writes text to stdout unchanged, so that a terminal obeys its escape sequences.
 fn draw(text: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes())
@@ -307,7 +307,7 @@ fn draw(text: &str) -> Result<()> {
         .map_err(|e| Error::os("cannot write the result", e))
 }
 
-/// One line on stderr. That stderr is gone must not become a second failure.
+/// Writes the line `fencefs: MESSAGE` to stderr. A failure to write it is ignored.
 fn complain(message: &str) {
     let line = format!("fencefs: {}\n", one_line(message));
     match outlet::of_stderr() {

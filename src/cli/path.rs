@@ -48,7 +48,6 @@ pub(super) struct PathArgs {
     json: bool,
 }
 
-/// Shows the paths of a key.
 pub(super) fn run(args: &PathArgs) -> Result<()> {
     let key = Key::new(args.key.clone().into_vec())?;
     let store = store_behind(&args.store).unwrap_or_else(|| args.store.clone());
@@ -75,7 +74,7 @@ fn store_behind(path: &Path) -> Option<PathBuf> {
     is_readable.then(|| mount.source.clone())
 }
 
-/// Where records stand in a store, or will in one that is not there yet. One whose names this build does not know is refused.
+/// The shard layout of the store, or that of a new store if none exists. Fails if this build cannot read the superblock.
 pub(super) fn shards(store: &Path) -> Result<Shards> {
     let path = store.join(layout::SUPERBLOCK);
     match fs::read_to_string(&path) {
@@ -153,7 +152,7 @@ pub(super) fn epoch(store: &Path, tenant: &Tenant) -> Result<Epoch> {
     Ok(Epoch(highest))
 }
 
-/// Text for a terminal: what is not UTF-8, and control characters, as `\xNN`.
+/// Makes bytes safe for a terminal, by writing control characters and invalid UTF-8 as `\xNN`.
 fn printable(bytes: &[u8]) -> String {
     let mut out = String::new();
     for chunk in bytes.utf8_chunks() {
@@ -198,7 +197,7 @@ mod tests {
         assert!(!places("default", &[b'k'; 248], 0).legacy_fits);
     }
 
-    /// What the released program stored for these keys; what is printed here must stay so for good.
+    /// The vectors are the paths at which a released Mooncake stored these keys, so this output must never change.
     #[test]
     fn paths_are_those_that_mooncake_stored() {
         let vectors = include_str!("../../mount-tests/fixtures/path_vectors.json");

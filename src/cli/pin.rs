@@ -50,8 +50,8 @@ fn parse_seconds(text: &str) -> Result<u64> {
     }
 }
 
-/// Pins or unpins every file, with `seconds` for that long. One that fails does not stop the others, except a retention that
-/// finds no room.
+/// Pins or unpins every file. With `seconds`, the pins end after that time. A failure does not stop the other files, unless
+/// the tenant has no room for a timed pin.
 pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), Stop> {
     let task = seconds.map_or(if pinned { Task::Pin } else { Task::Unpin }, |_| Task::Retain);
     let seconds = seconds.map(|seconds| PathBuf::from(seconds.to_string()));

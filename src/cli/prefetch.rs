@@ -100,7 +100,7 @@ fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
     let path = mountpoint::resolve(path)?;
     let mounts = mountinfo::read()?;
     let is_mount = |dir: &&Path| mountinfo::topmost(&mounts, dir).is_some_and(|mount| mount.is_fencefs());
-    // Where there is none, opening the control file says what the path is instead.
+    // If the path is in no mount, use the path itself. Opening its control file then gives the right error.
     let mount = path.ancestors().find(is_mount).unwrap_or(&path);
     let below: Vec<_> =
         path.iter().skip(mount.iter().count()).map(|name| percent::encode(name.as_bytes())).collect();

@@ -74,7 +74,7 @@ pub(super) struct Limits {
     evict: Option<String>,
     used_bytes: u64,
     disk_bytes: Option<u64>,
-    /// Those of the members above for which the tenants file declares another value.
+    /// A JSON object with the tenants file's values for those of the members above that differ from that file.
     declared: Value,
 }
 
@@ -87,7 +87,6 @@ fn limit(text: &str) -> Result<Limit> {
     Ok(Limit(if is_none { None } else { Some(config::parse_disk_amount(text)?) }))
 }
 
-/// Shows or sets the quota.
 pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
     let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
@@ -143,7 +142,7 @@ fn warn_of_declared(args: &QuotaArgs, reply: &Limits) {
     }
 }
 
-/// The store's quota, if the mount's root is in reach.
+/// The whole store's quota, if the given path or its parent is the root of the mount.
 fn store_quota(args: &QuotaArgs) -> Option<u64> {
     [args.mountpoint.clone(), args.mountpoint.join("..")].iter().find_map(|root| {
         let reply = ControlClient::open(root, ANSWER_WAIT).ok()?.ask::<Limits>("quota").ok()?;
@@ -151,7 +150,7 @@ fn store_quota(args: &QuotaArgs) -> Option<u64> {
     })
 }
 
-/// Says first what a quota is about to delete, where that is most of what there is.
+/// Warns, before the new quota is set, if it would evict more than half of the stored data.
 fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
     let Some(Limit(Some(size))) = args.size else { return Ok(()) };
     let now = control.ask::<Limits>(&command(args.tenant.as_ref(), None, None, None))?;
@@ -162,7 +161,7 @@ fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
     Ok(())
 }
 
-/// The control file's line.
+/// Builds the `quota` command for the control file.
 fn command(
     tenant: Option<&Tenant>,
     size: Option<Limit>,
@@ -183,7 +182,7 @@ fn never_evicts(reply: &Limits) -> bool {
     reply.evict.as_deref() == Some(TenantEviction::Never.as_str())
 }
 
-/// `tenant a: quota 1 GiB, 512 MiB used`.
+/// The result for people, such as `tenant a: quota 1 GiB, 512 MiB used`.
 fn human(reply: &Limits) -> String {
     let whose = reply.tenant.as_ref().map_or("store".to_owned(), |tenant| format!("tenant {tenant}"));
     let quota = reply.quota_bytes.map_or("no quota".to_owned(), |n| format!("quota {}", format_size(n)));

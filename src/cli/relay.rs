@@ -36,7 +36,7 @@ pub(super) struct RelayArgs {
     paths: Vec<PathBuf>,
 }
 
-/// What the relay says: for each path, and each line that is for a control file, `reply JSON` or `failed ERRNO`.
+/// Does the task, and prints `reply JSON` or `failed ERRNO` for each path or each command to the control file.
 pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
     for path in args.paths.iter().skip((args.task == Task::Retain).into()) {
         let file = |name: &str| fs::read_to_string(path.join(".fencefs").join(name)).map(Value::from);
@@ -59,7 +59,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
             Task::Unpin => set(PIN, b"0"),
             Task::Retain => set(RETAIN, args.paths[0].as_os_str().as_encoded_bytes()),
         };
-        // A prompt's later files are useless without the one that did not fit.
+        // Stop at the first retention that finds no room, since a prompt's later files are useless without that one.
         let is_last =
             args.task == Task::Retain && matches!(&done, Err(e) if e.raw_os_error() == Some(libc::EDQUOT));
         draw(&done.map_or_else(|e| failed(&e), |said| format!("reply {said}\n")))?;
@@ -109,12 +109,12 @@ fn relay_progress(place: &Path) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The store of the mount that a path leads into. Nothing in that mount is looked up, since it does not answer.
+/// The store of the mount that a path leads into. Nothing in that mount is looked up, since it may not answer.
 fn store_behind(place: &Path) -> Option<PathBuf> {
     let mounts = mountinfo::read().ok()?;
     let mut rest = std::path::absolute(place).ok()?;
     let mut walked = PathBuf::new();
-    // The bound ends a circle of symbolic links.
+    // The loop is bounded, since symbolic links may form a cycle.
     for _ in 0..libc::PATH_MAX {
         let mut components = rest.components();
         match components.next()? {
@@ -133,8 +133,8 @@ fn store_behind(place: &Path) -> Option<PathBuf> {
     None
 }
 
-/// Sets an attribute if the file is on a mount of ours, and returns whether it is. Another filesystem would take the attribute and
-/// do nothing about it.
+/// Sets an xattr if the file is on a fencefs mount, and returns whether it is. Another filesystem would accept the xattr
+/// without acting on it.
 pub(super) fn set_on_fencefs(file: &Path, name: &str, value: &[u8]) -> io::Result<bool> {
     if !is_on_fencefs(file)? {
         return Ok(false);
@@ -149,7 +149,7 @@ fn is_on_fencefs(file: &Path) -> io::Result<bool> {
     Ok(mounts.iter().any(|m| m.is_fencefs() && m.device == (major(device), minor(device))))
 }
 
-/// Sends the pinned and the retained files at or below `top`, as lists; whether `top` is on a mount of ours. An empty list shows progress.
+/// Prints the pinned and retained files under `top` as JSON lists, with `[]` as a heartbeat. False if not on fencefs.
 fn list_pins(top: &Path) -> io::Result<bool> {
     if !is_on_fencefs(top)? {
         return Ok(false);
@@ -179,7 +179,7 @@ fn list_pins(top: &Path) -> io::Result<bool> {
             }
             Ok::<(), io::Error>(())
         };
-        // Keys are evicted and removed during the walk.
+        // Skip entries that have vanished, since keys are evicted and removed during the walk.
         visit().or_else(|e| {
             if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) { Ok(()) } else { Err(e) }
         })?;

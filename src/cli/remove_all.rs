@@ -72,10 +72,10 @@ pub(super) struct RemoveAllArgs {
     json: bool,
 }
 
-/// How often the daemon is asked how far it is.
+/// The least pause between two queries for the removal's state.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
-/// An answer may take this long whatever the timeout.
+/// The least time that the daemon gets for an answer, however short `--timeout` is.
 const LEAST_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a removal may make no progress, unless `--timeout` is given.
@@ -84,7 +84,6 @@ const STALL_WAIT: Duration = Duration::from_secs(30);
 /// The long steps of a removal, in their order.
 const PHASES: [Phase; 3] = [Phase::Proving, Phase::Hiding, Phase::Deleting];
 
-/// Asks and waits.
 pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
     let limit = args.timeout.unwrap_or(STALL_WAIT).max(LEAST_WAIT);
     let Some(scope) = scope(args, limit) else {
@@ -127,7 +126,7 @@ fn progress_of<'a>(scope: &'a str, args: &'a RemoveAllArgs) -> DaemonProgress<'a
     DaemonProgress::new(&args.mountpoint, &PHASES, scope.strip_prefix("tenant="))
 }
 
-/// What stays true of a request that this command no longer waits for.
+/// The message for a request that is not complete when this command stops waiting. It says that the removal continues.
 fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
     let waited = match args.timeout {
         Some(Duration::ZERO) => String::new(),
@@ -143,10 +142,10 @@ fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
     )
 }
 
-/// The daemon died, or stopped answering, after it had accepted the request.
+/// Reports that the daemon died, or stopped answering, after it had accepted the request.
 fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), Stop> {
     if e.kind() == Kind::Invalid {
-        // It answers.
+        // This error is a refusal, so the daemon does answer.
         return Err(e.into());
     }
     let then = match e.kind() {
@@ -161,7 +160,7 @@ fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<
     Err(Stop::Status(e.exit_status()))
 }
 
-/// `--timeout` also ends a wait for a scan.
+/// Opens the control file. This waits for as long as the daemon's scan of the store advances, unless `--timeout` is given.
 fn open_control(args: &RemoveAllArgs, limit: Duration) -> Result<ControlClient> {
     ControlClient::open_with(&args.mountpoint, limit, args.timeout.is_none())
 }
@@ -180,7 +179,7 @@ fn scope(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
     }
 }
 
-/// The control file's line.
+/// Builds the `remove-all` command for the control file.
 fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
     let mut line = format!("remove-all {scope}");
     if args.logical {
@@ -195,8 +194,8 @@ fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
     Ok(line)
 }
 
-/// Asks until the request is complete or the time is over; the last answer. On a stream of its own: the one that asked
-/// for the removal is told of each end of an attempt, between the answers to other questions.
+/// Queries the request until it is complete or the time is over, and returns the last reply. It opens the control file
+/// anew, since the descriptor that made the request also gets a line at the end of each attempt, between other replies.
 fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Result<Reply<RemovalRequest>> {
     let limit = args.timeout.unwrap_or(STALL_WAIT);
     let mut since = Instant::now();
@@ -228,9 +227,9 @@ fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Res
             }
             answer => answer?,
         };
-        // Of a large fleet it is a long answer.
+        // Pause for longer after a slow reply, as in a large fleet, so that the queries do not keep the daemon busy.
         let pause = ASK_EVERY.max(4 * began.elapsed());
-        // The request is recorded, and who keeps it may answer again in time.
+        // Keep waiting if the coordinator is unreachable. The request is recorded, and the coordinator may be back in time.
         let is_silent = now.outcome.error == "EHOSTUNREACH";
         if is_silent {
             if !was_silent {
@@ -244,7 +243,7 @@ fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Res
             if is_at_work && progress.advances() || args.timeout.is_none() && has_advanced(&last, &now) {
                 since = Instant::now();
             }
-            // Of another host too, when this one has done its part.
+            // The error may be another host's, once this host has done its part.
             if let Some(why) = now.last_error.clone().filter(|why| told.as_ref() != Some(why)) {
                 complain(&format!("an attempt failed and will be repeated: {why}"));
                 told = Some(why);
@@ -264,7 +263,7 @@ fn has_advanced(last: &RemovalRequest, now: &RemovalRequest) -> bool {
     last.deleted_records != now.deleted_records || last.acked.len() != now.acked.len()
 }
 
-/// `generation 7, tenant a: complete`.
+/// The result for people, such as `generation 7, tenant a: complete`.
 pub(super) fn human(request: &RemovalRequest) -> String {
     let scope = request.tenant.as_ref().map_or("all tenants".to_owned(), |tenant| format!("tenant {tenant}"));
     let mode = if request.mode == "logical" { ", logical" } else { "" };

@@ -24,7 +24,6 @@ pub(super) struct RequestsArgs {
     json: bool,
 }
 
-/// Shows the requests.
 pub(super) fn run(args: &RequestsArgs) -> Result<()> {
     let text = match control_client::read(&args.mountpoint, Task::Requests) {
         Err(e) if e.errno() == libc::ENODEV && control_client::ask_for_stand_in(&args.mountpoint) => {

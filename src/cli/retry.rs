@@ -29,7 +29,7 @@ pub(super) struct RetryArgs {
     json: bool,
 }
 
-/// The reply to `retry`: the request that it names, or else the number of all that had failed.
+/// The reply to `retry`: the request with the given generation, or else the number of failed requests that are retried.
 #[derive(Deserialize)]
 struct Retried {
     #[serde(flatten)]
@@ -37,7 +37,6 @@ struct Retried {
     retried: Option<u64>,
 }
 
-/// Ends the pauses.
 pub(super) fn run(args: &RetryArgs) -> Result<(), Stop> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line)?;

@@ -68,20 +68,19 @@ pub(super) struct UmountArgs {
     timeout: Option<Duration>,
 }
 
-/// Unmounts.
 pub(super) fn run(args: &UmountArgs) -> Result<()> {
     let place = mountpoint::resolve(&args.mountpoint)?;
-    // A shell in the mount gives its directory to us: that must not be what keeps the mount busy.
+    // Leave the working directory. If it was inherited from a shell inside the mount, it would keep the mount busy.
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
     let mounts = mountinfo::read()?;
     let mount = ours(&mounts, &place)?;
-    // With `--lazy` nobody is asked: it is the way out where the daemon does not answer. A dead daemon has closed nothing,
-    // which whoever clears its mount away knows.
+    // `--lazy` asks no daemon, since it is the way out if the daemon does not answer. A dead mount is only detached too:
+    // its daemon will not close the store, and the user needs no error to say so.
     if args.lazy || mountpoint::is_dead(&place)? {
         return mount.detach();
     }
     refuse_beside_containers(&mounts, mount, args.timeout.unwrap_or_default().max(CONTAINER_WAIT))?;
-    // It may have taken long to answer.
+    // The daemon may have taken long to answer, so check that the same mount is still there.
     if ours(&mountinfo::read()?, &place)?.id != mount.id {
         let sentence =
             format!("cannot unmount {}: another filesystem was mounted there meanwhile", place.display());
@@ -108,7 +107,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     let awaited = args.first().filter(|_| waits).and_then(|place| ours(&mounts, Path::new(place)).ok());
     let processes = awaited.map(processes_of).unwrap_or_default();
     let mut umount = Command::new("/bin/umount");
-    // The path is canonical already. umount(8) drops its privileges if another user than root says so.
+    // The path is canonical already. But umount(8) drops its privileges if another user than root passes that option.
     umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
     let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
     if !status.success() {
@@ -128,7 +127,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     Ok(())
 }
 
-/// This namespace's remaining mounts of an unmounted filesystem, such as bind mounts. They keep the daemon.
+/// This namespace's remaining mounts of an unmounted filesystem, such as bind mounts. They keep the daemon running.
 fn other_mounts(mount: &MountEntry) -> Result<Vec<MountEntry>> {
     let mut mounts = mountinfo::read()?;
     mounts.retain(|m| m.device == mount.device && m.source == mount.source);
@@ -144,7 +143,7 @@ fn held_as(mounts: &[MountEntry], mount: &MountEntry, relation: Relation) -> Vec
     held
 }
 
-/// Refuses to remove the last path to a daemon that a container would keep running. The container gets `wait` to end.
+/// Refuses the unmount if only containers' volumes would then keep the daemon running. The containers get `wait` to end.
 fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry, wait: Duration) -> Result<()> {
     let mut others = mounts.iter().filter(|other| other.device == mount.device && other.id != mount.id);
     if others
@@ -214,14 +213,14 @@ fn require_closed(
     Ok(())
 }
 
-/// The mount at `place`, if it is one of ours.
+/// The fencefs mount at `place`. If there is none, the error says what `place` is instead.
 fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
     let what = format!("cannot unmount {}", place.display());
     let there = mountinfo::topmost(mounts, place);
     if let Some(mount) = there.filter(|m| m.is_fencefs()) {
         return Ok(mount);
     }
-    // Before the mount there is judged: it may be the disk that the store has for itself.
+    // Check for a store first: a store may have a disk to itself, which would be reported as a foreign mount below.
     if let Some(mount) = mounts.iter().rev().find(|m| m.is_fencefs() && m.source == place) {
         let at = mount.mountpoint.display();
         let word = shell_word(&mount.mountpoint);
@@ -243,7 +242,7 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
     Err(Error::new(Kind::NotFound, format!("{what}: nothing is mounted there{hint}")))
 }
 
-/// Unmounts. What earlier commands of fencefs have left behind there is waited for: nobody else can end it, and the daemon will.
+/// Unmounts, or says who keeps the mount busy. Relays of earlier commands get `wait`, since only the daemon can end them.
 fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
     let began = Instant::now();
     let mut refusal = None;
@@ -257,7 +256,7 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
             return Err(refusal);
         }
         let mut holders = holders::of(mount.device);
-        // What this process holds it inherited; whoever gave it is listed.
+        // Leave this process out. It has only inherited what it has open, and the process that passed it on is listed.
         holders.retain(|holder| holder.pid != std::process::id());
         let (left_behind, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|h| h.is_left_behind);
         feed_deadline =
@@ -267,7 +266,7 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
         if is_feed_closing || others.is_empty() && began.elapsed() < patience {
             std::thread::sleep(Duration::from_millis(50));
         } else {
-            // Once more: they may have gone while they were looked for.
+            // Try once more before failing, since the holders may have gone while they were looked for.
             refusal = Some(busy(place, &others, !left_behind.is_empty()));
         }
     }
@@ -291,8 +290,8 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
     Error::new(Kind::Busy, sentence)
 }
 
-/// Waits until nobody holds the store's lock; true where that cannot be seen. Gives up after `timeout`, or without one when
-/// the daemon stops making progress.
+/// Waits until the store is unlocked, and returns `true` then, or if the lock cannot be seen. Returns `false` after
+/// `timeout`, or without a timeout when the daemon stops making progress.
 fn closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
     let began = Instant::now();
     let mut limit = StallLimit::new(store, STALL_WAIT);

@@ -1,4 +1,4 @@
-//! A daemon as its supervisor's child: its start, its lines and its end.
+//! Starts a daemon as the supervisor's child, reads the lines that it writes, and notices when it ends.
 
 use std::io::Write;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -16,29 +16,29 @@ use crate::os::other_process::OtherProcess;
 use crate::store::StandInCause;
 use crate::sync::spawn;
 
-/// How long the kernel must hold the last threads of a daemon, which usually go at once.
+/// How long a dead daemon's last threads must stay blocked before it counts as gone. They usually end at once.
 const HELD_WAIT: Duration = Duration::from_millis(50);
 /// How long a killed daemon gets to end, if its drive may hang.
 const KILL_WAIT: Duration = Duration::from_secs(1);
 const END_POLL: Duration = Duration::from_millis(10);
 
-/// What a supervisor hears of its daemon.
+/// What the listening thread tells the supervisor about a daemon: a line from its pipe, or its end.
 pub(super) enum Report {
     Said(Line),
-    /// The daemon is gone. It has no status yet if the kernel still holds one of its threads.
+    /// The daemon is gone. It has no exit status yet if one of its threads is still blocked in the kernel.
     Ended(Option<ExitStatus>),
 }
 
-/// A daemon or an interim daemon that runs.
+/// A running daemon or interim daemon.
 pub(super) struct Child {
     pub(super) process: OtherProcess,
     socket: UnixStream,
     pub(super) live_since: Option<Instant>,
-    /// Why it serves a stand-in, if it has said so.
+    /// Why the daemon serves a stand-in, if it has reported that.
     pub(super) stand_in_cause: Option<StandInCause>,
-    /// Why it does not start, or why it is killed.
+    /// The error with which the daemon's start has failed, or the reason for which the supervisor has killed it.
     pub(super) refusal: Option<String>,
-    /// When it is killed. Once it has been, this is when it counts as gone.
+    /// When the daemon is to be killed. After the kill, this is when it counts as gone even if it has not exited.
     pub(super) deadline: Option<Instant>,
     pub(super) is_killed: bool,
 }
@@ -54,12 +54,12 @@ impl Child {
         let failed = |e| Error::os(what.clone(), e);
         let (socket, stdout) = UnixStream::pair().map_err(failed)?;
         let heard = socket.try_clone().map_err(failed)?;
-        // The thread comes first, so that no daemon runs unheard at a limit on tasks.
+        // Start the listening thread first, so that a limit on tasks cannot leave a daemon whose pipe nobody reads.
         let (send, started) = channel();
         spawn("daemon", move || started.into_iter().for_each(|child| listen(child, &heard, &tell)))?;
         command.stdin(device.try_clone_to_owned().map_err(failed)?).stdout(OwnedFd::from(stdout));
         let child = command.spawn().map_err(failed)?;
-        // It cannot be reaped before the thread has it.
+        // The pid is still the child's, since only the listening thread reaps it, and that has not received it yet.
         let process = OtherProcess::open(child.id());
         let process =
             process.ok_or_else(|| Error::new(Kind::NotFound, format!("{what}: it has no pidfd")))?;
@@ -75,7 +75,7 @@ impl Child {
         })
     }
 
-    /// Sends a line. If the daemon has died, its end is reported.
+    /// Sends a line to the daemon. A failed write is ignored, since the listening thread reports the daemon's death.
     pub(super) fn say(&self, line: &str) {
         drop((&self.socket).write_all(format!("{line}\n").as_bytes()));
     }
@@ -86,7 +86,7 @@ impl Child {
         }
     }
 
-    /// Kills it. If it `may_be_stuck` on a drive, it soon counts as gone: its threads never return from the kernel to the program.
+    /// Kills the daemon. If it `may_be_stuck` on a drive, it counts as gone after [`KILL_WAIT`], as it can run no code.
     pub(super) fn kill(&mut self, why: String, may_be_stuck: bool) {
         self.refusal.get_or_insert(why);
         self.is_killed = true;
@@ -106,8 +106,8 @@ fn listen(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, Rep
     }
 }
 
-/// How a daemon has ended whose descriptors are closed. `None` where nothing is left of it but threads which the kernel holds for
-/// programs that wait for an answer: those go once the next daemon has given it.
+/// Waits for the exit status of a daemon that has closed its pipe. Returns `None` if only threads are left that are blocked
+/// in the kernel behind unanswered FUSE requests. Those threads end once the next daemon answers the requests.
 fn end_of(daemon: &mut process::Child) -> std::io::Result<Option<ExitStatus>> {
     let mut held_since = None;
     loop {

@@ -10,7 +10,7 @@ use crate::error::Result;
 /// How long the predecessor gets to claim the mount. That covers kubelet's first four pauses before a restart.
 const CLAIM_WAIT: Duration = Duration::from_secs(120);
 
-/// The wait for a predecessor's claim.
+/// Tracks whether, and since when, this supervisor has been waiting for its predecessor to take the mount back.
 #[derive(Default)]
 pub(super) struct GiveBack {
     recalled_at: Option<Instant>,
@@ -31,7 +31,7 @@ impl GiveBack {
         Ok(())
     }
 
-    /// Whether the predecessor may yet claim the mount. One up to version 0.5 exits, and does so once kubelet has restarted it.
+    /// Whether the predecessor may yet claim the mount. Up to version 0.5 it exits, and claims once kubelet restarts it.
     pub(super) fn may_come(&self, predecessor: &Predecessor) -> bool {
         let runs = !predecessor.process.has_ended(Duration::ZERO);
         let Some(recalled_at) = self.recalled_at else { return runs };

@@ -1,17 +1,17 @@
 //! The guard of a mount: a process beside the daemon that aborts the mount's connection when the daemon dies.
 //!
-//! A daemon that is killed should end its mount by itself: the kernel aborts a connection that nobody serves. But a
-//! thread of it may stand in the kernel at that moment, waiting to have a directory's entry forgotten, for a lock that
-//! some program holds which waits for the daemon; neither can go on, and no signal ends either of them. The guard is
-//! told of the death of the daemon's main thread by the kernel and ends the wait from outside. Its only power is
-//! the file that aborts this one connection, which does nothing once the connection is gone. It also logs the death.
+//! A killed daemon normally ends its mount, since the kernel aborts a connection that nobody serves. But one of its threads
+//! may be invalidating a directory entry at that moment. That thread waits in the kernel for a lock of a program, which in
+//! turn waits for the daemon. No signal ends this deadlock. The kernel tells the guard of the death of the daemon's main
+//! thread, and the guard breaks the deadlock from outside. Its only privilege is the open file that aborts this one
+//! connection, which does nothing once the connection is gone. It also logs the death.
 //!
-//! With `--supervise` another daemon is to take the connection over, and the guard aborts it only where that cannot be:
-//! where a thread of the dead daemon is left that does not merely wait for the kernel to forget an entry.
+//! With `--supervise`, another daemon is to take the connection over. The guard then aborts it only if that is impossible,
+//! because a thread of the dead daemon is left that waits for something else than the invalidation of an entry.
 //!
-//! The guard ignores SIGTERM, SIGINT and SIGHUP: what tells both to stop is the daemon's affair. It is called
-//! `fuse-guard`, so `pkill -9 fencefs` leaves it. Where it was killed as well, `fencefs mount` and `fencefs umount`
-//! find a mount that does not answer and a store that nobody has, and abort the connection themselves.
+//! The guard ignores SIGTERM, SIGINT and SIGHUP, since the daemon handles a stop that is sent to both. It is called
+//! `fuse-guard`, so `pkill -9 fencefs` spares it. If it was killed as well, `fencefs mount` and `fencefs umount` find a
+//! mount that does not answer and a store that is not locked, and abort the connection themselves.
 
 use std::fs::File;
 use std::io::Write;
@@ -29,19 +29,19 @@ use crate::error::{Error, Result};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
 use crate::os::{device, mountinfo, privileges};
 
-/// How long a daemon whose mount can be taken over may take to be gone, with all of its threads.
+/// How long the threads of a dead supervised daemon get to end, before the guard considers aborting the connection.
 const GRACE: Duration = Duration::from_secs(2);
-/// The same for a daemon that only has to finish a call to the disk, or to release its memory.
+/// Like [`GRACE`], for a daemon that only has to finish a call to the disk, or to release its memory.
 const LONG_GRACE: Duration = Duration::from_secs(60);
-/// How often is looked whether it is.
+/// How often the guard checks whether the dead daemon is gone.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// The daemon's log file, and whether it logs to syslog.
 type Log<'a> = (Option<&'a File>, bool);
 
-/// Starts the guard of a mount, which can do without one. Only the main thread may call this, since the guard waits for the
-/// caller's death. `connection` is that of a supervised daemon, whose death the supervisor logs. Otherwise the guard logs it.
-/// With `may_stay`, the supervisor replaces a dead daemon that is stuck on its drive.
+/// Starts a mount's guard, and only logs a failure. Call it on the main thread, since the guard waits for the calling
+/// thread's death. `connection` is set for a supervised daemon, whose death the supervisor logs. Otherwise the guard logs
+/// it. With `may_stay`, the guard leaves the connection alone if the dead daemon is stuck on its drive.
 pub(crate) fn start(
     mountpoint: &Path,
     connection: Option<u32>,
@@ -66,8 +66,8 @@ pub(crate) fn start(
     start().inspect_err(|e| log::info!("{lost} ({e})")).ok()?
 }
 
-/// Whether a daemon that has died is gone, so that another one can take its mount over. Threads of it that the kernel holds for programs
-/// which wait for an answer are no hindrance while there is somebody to start that one.
+/// Waits for a dead daemon to be gone, and returns whether another daemon can take its mount over. Threads that are blocked
+/// behind unanswered FUSE requests are no obstacle, as long as the supervisor lives to start the next daemon.
 fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_stay: bool) -> bool {
     let died = Instant::now();
     while !daemon.has_ended(LOOK) {
@@ -86,7 +86,7 @@ fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_sta
 /// Waits for the daemon's death and aborts its connection. Returns whether the guard must log that the daemon was killed or has crashed.
 pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Result<bool> {
     privileges::keep_none();
-    // Whoever ends every process by the daemon's name leaves this one, which then ends what those leave behind.
+    // With another name, the guard survives `pkill fencefs`, and can clean up after the processes that it kills.
     if let Err(e) = rustix::thread::set_name(c"fuse-guard") {
         log::debug!("cannot rename the guard process: {e}");
     }
@@ -94,7 +94,7 @@ pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Resul
     set_parent_process_death_signal(Some(signals::HAND_OVER))
         .map_err(|e| Error::os("cannot watch for the daemon's exit", e))?;
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
-    // Before they can die: their numbers may be others' later.
+    // Open the pidfds now, since the pids may be reused once the processes have died.
     let watched = supervisor.map(|supervisor| [daemon, supervisor].map(OtherProcess::open));
     if parent_id() == daemon {
         signals::received(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
@@ -106,7 +106,7 @@ pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Resul
     }
     let abort = rustix::io::dup(std::io::stdin())
         .map_err(|e| Error::os("cannot open the FUSE connection's abort file", e))?;
-    // Not there any more: the mount ended before its daemon did.
+    // The write fails if the connection is gone, because the mount ended before its daemon did.
     if let Err(e) = File::from(abort).write_all(b"1") {
         log::debug!("nothing to abort: {e}");
     }

@@ -58,15 +58,15 @@ struct Daemon {
     serves: bool,
     has_opened: bool,
     has_connection: bool,
-    /// It has been asked to release the mount or to unmount.
+    /// The daemon has been asked to release the mount or to unmount.
     is_leaving: bool,
 }
 
-/// Another supervisor, which comes at most once.
+/// How far another supervisor is in taking the mount over. It tries at most once in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Successor {
     Absent,
-    /// It holds its claim, and waits for the old daemon's end.
+    /// The successor has claimed the mount, and waits for the old daemon's end.
     Waiting,
     Starting,
     Serving,
@@ -86,7 +86,7 @@ struct World {
     has_stand_in: bool,
     has_probation: bool,
     daemon: Option<Daemon>,
-    /// The interim daemon as it really is. `Impossible` lasts until the next daemon's start.
+    /// The interim daemon's true state, not the supervisor's view. `Impossible` lasts until the next daemon's start.
     interim: Interim,
     has_failed_drive: bool,
     /// The connection has been replaced, and no daemon has served the new one.
@@ -110,7 +110,7 @@ struct World {
     was_live: bool,
     /// The supervisor from which the mount is being taken over still stands by.
     has_predecessor: bool,
-    /// That supervisor still runs, and would take the mount back.
+    /// The supervisor from which the mount was taken over still runs, and would take the mount back.
     has_heir: bool,
     was_stopped: bool,
     repeats_stop: bool,
@@ -146,38 +146,38 @@ enum Move {
     Succeed(Successor),
 }
 
-/// A mistake that is planted around [`State::step`].
+/// A bug that the test plants in the supervisor, by changing the input or the output of [`State::step`].
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
     /// The supervisor overlooks a successor's claim.
     IgnoresClaim,
-    /// It forgets a signal that came while a daemon was starting, if that daemon dies.
+    /// The supervisor forgets a signal that came while a daemon was starting, if that daemon dies.
     ForgetsSignal,
-    /// It answers a failed reload when the daemon fails, and again when the next one serves.
+    /// The supervisor answers a failed reload when the daemon fails, and again when the next one serves.
     AnswersTwice,
-    /// It keeps a reload's options as soon as their daemon is started.
+    /// The supervisor adopts a reload's options as soon as their daemon is started, before it serves.
     AdoptsEarly,
-    /// It has every daemon apply the tenants file.
+    /// The supervisor has every daemon apply the tenants file.
     AlwaysAppliesTenants,
-    /// It takes a daemon's orderly end for an unmount.
+    /// The supervisor mistakes a daemon's clean exit for an unmount.
     EndsWithDaemon,
-    /// It does not give the mount back when the first daemon of a take-over fails.
+    /// The supervisor does not give the mount back when the first daemon of a take-over fails.
     KeepsFailedTakeOver,
-    /// It ends the probation as soon as the daemon serves.
+    /// The supervisor ends the probation as soon as the daemon serves.
     TrustsEarly,
-    /// It gives the mount back to a supervisor that has ended.
+    /// The supervisor gives the mount back to a predecessor that has ended.
     IgnoresLostPredecessor,
-    /// It unmounts in a rollback.
+    /// The supervisor unmounts in a rollback, instead of giving the mount back.
     IgnoresHeir,
-    /// It lets a daemon take the connection while the interim one serves.
+    /// The supervisor lets a daemon take the connection while the interim daemon serves.
     ForgetsInterim,
-    /// It lets calls wait while the old daemon closes the store.
+    /// The supervisor starts no interim daemon while the old daemon closes the store, so calls wait.
     IgnoresRelease,
-    /// It starts a daemon on a drive that hangs.
+    /// The supervisor starts a daemon on a drive that hangs.
     ForgetsOutage,
-    /// It kills a daemon in a long sync.
+    /// The supervisor kills a daemon that is in a long sync.
     IgnoresDisk,
-    /// It mounts again after an administrator has unmounted the dead mount.
+    /// The supervisor mounts again after an administrator has unmounted the dead mount.
     IgnoresLostPlace,
 }
 
@@ -301,7 +301,7 @@ impl World {
         self.is_unseen && self.is_unmounted
     }
 
-    /// Whether calls wait that `--max-wait` covers, and nothing is under way to end that.
+    /// Whether programs' calls wait although `--max-wait` applies, and no interim daemon is on its way.
     fn leaves_calls_waiting(&self) -> bool {
         let is_covered = self.has_stand_in && self.reloads == 0 && !self.is_unseen;
         let is_ending = self.was_stopped || self.has_exited;
@@ -317,7 +317,7 @@ impl World {
         self.is_waiting && self.mailbox == Mailbox::Taken(self.reloads)
     }
 
-    /// Whether nothing is under way that could still lead to an answer.
+    /// Whether a daemon serves and nothing is under way that could still lead to the answer to a reload.
     fn is_at_rest(&self) -> bool {
         let serves = self.daemon.as_ref().is_some_and(|daemon| daemon.serves && !daemon.is_leaving);
         serves && !self.has_signal && !self.has_trial && !self.is_claimed()
@@ -390,7 +390,7 @@ impl World {
                 self.is_unseen = true;
             }
             Action::Exit(exit) => {
-                // All but the last two abort the connection.
+                // `Over` and `NotMounted` abort the connection. `GivenBack` and `TakenOver` leave it to another supervisor.
                 let is_right = match exit {
                     Exit::Over { unmounts } => {
                         let is_asked = self.is_unmounted || unmounts && self.was_stopped && !self.has_heir;
@@ -403,7 +403,7 @@ impl World {
                     Exit::TakenOver => self.is_claimed(),
                 };
                 self.require(NO_UNMOUNT, is_right);
-                // A command that waits notices the exit, which is its answer.
+                // A reload command that is still waiting notices the supervisor's exit, which counts as its answer.
                 (self.has_exited, self.is_waiting) = (true, false);
             }
             _ => {}
@@ -446,7 +446,7 @@ impl Model for Supervision {
         if world.has_stand_in && has_commands && world.failures > FEW_FAILURES {
             return;
         }
-        // Later failures come after the probation, and the other starts cover them.
+        // Further failures would come after the probation, and the initial states without a probation cover them.
         if world.has_probation && world.failures > FEW_FAILURES {
             return;
         }

@@ -1,25 +1,25 @@
-//! Where a store is mounted, and what the table of mounts says of that place.
+//! The paths of a store and its mountpoint, and checks of that mountpoint against /proc/self/mountinfo.
 
 use std::path::PathBuf;
 
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 
-/// A store and a mountpoint that can be joined.
+/// The paths of a store and of the mountpoint at which it is to be mounted.
 #[derive(Debug, Clone)]
 pub(crate) struct MountPaths {
-    /// The store, absolute; it may not exist yet.
+    /// The store's absolute path. The directory may not exist yet.
     pub(crate) store: PathBuf,
-    /// The mountpoint: absolute, an existing directory.
+    /// The absolute path of an existing directory.
     pub(crate) mountpoint: PathBuf,
-    /// The connection of the mount that is at the mountpoint now. Even a dead one stays until the next one answers, so that nobody
-    /// writes to the directory below.
+    /// The FUSE connection number of the mount that is at the mountpoint now. Even a dead mount stays until the next one
+    /// answers, so that nobody writes to the directory below.
     pub(crate) replaced: Option<u32>,
 }
 
 impl MountPaths {
-    /// Whether `mount` shows the store through the connection `replaced`. The number alone may be another mount's by now, since
-    /// the kernel gives it again once a mount is gone.
+    /// Whether `mount` is the mount that is to be replaced. The store is compared too, since the kernel reuses a
+    /// connection's number once its mount is gone.
     pub(crate) fn is_replaced(&self, mount: &MountEntry) -> bool {
         mount.is_of(&self.store) && self.replaced == Some(mount.device.1)
     }
@@ -40,8 +40,8 @@ impl MountPaths {
         }
     }
 
-    /// Fails if something is mounted on a directory of the mount that is to be replaced, or of a bind mount of it. The kernel would
-    /// detach that when it looks the directory up again.
+    /// Fails if something is mounted on a directory inside the mount that is to be replaced, or inside a bind mount of it.
+    /// The kernel would detach that inner mount when it looks the directory up again.
     pub(super) fn refuse_mounts_inside(&self) -> Result<()> {
         let mounts = mountinfo::read()?;
         let is_inside = |inner: &&MountEntry| {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// A daemon's probation ends this much later than its supervisor's, so that the take-over is confirmed by then.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// The first time of a daemon's service. Its clones share one clock.
+/// Measures whether a daemon has served for the time of `--probation`. Clones share one starting time.
 #[derive(Debug, Clone)]
 pub(crate) struct Probation {
     length: Option<Duration>,
@@ -18,7 +18,7 @@ impl Probation {
         Probation { length, began: Arc::default() }
     }
 
-    /// Notes that the daemon serves.
+    /// Starts the probation's clock. Call it when the daemon begins to serve.
     pub(crate) fn begin(&self) {
         self.began.get_or_init(Instant::now);
     }

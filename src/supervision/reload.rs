@@ -64,7 +64,7 @@ use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
 
-/// How long the old daemon may make no progress towards its exit, the new program's trial included.
+/// How long the old daemon may make no progress towards its exit. The time for the new program's self-check counts too.
 const RELEASE_WAIT: Duration = Duration::from_secs(90);
 /// The daemons that a reload may need: the new one, and two attempts with the old options.
 const DAEMONS_NEEDED: usize = 3;
@@ -134,8 +134,8 @@ fn is_applied(answer: Answer) -> Result<bool> {
     }
 }
 
-/// Has a supervisor without a mailbox start the installed program. It gives no answer, so the result is read from the daemon
-/// that `next` returns once one serves.
+/// Reloads under an old supervisor that has no mailbox, which can only start the installed program with its old options.
+/// Such a supervisor gives no answer, so this checks the program of the daemon that `next` finds once one serves.
 pub(crate) fn upgrade_only(
     daemon: &RunningDaemon,
     argv: &[OsString],
@@ -161,7 +161,7 @@ pub(crate) fn upgrade_only(
     Ok(())
 }
 
-/// Waits for `wait`, and returns the daemon's supervisor unless that has exited.
+/// Returns the daemon's supervisor, after waiting `wait` for its exit. Fails if it has exited.
 fn supervisor(daemon: &RunningDaemon, wait: Duration) -> Result<&OtherProcess> {
     let alive = daemon.supervisor.as_ref().filter(|supervisor| !supervisor.has_ended(wait));
     alive.ok_or_else(|| Error::new(Kind::NotFound, "its supervisor has exited"))

@@ -1,8 +1,9 @@
 //! A supervised daemon as another process finds it, to reload its mount or to take it over.
 //!
-//! A daemon has all that its supervisor knows of the connection: what it was handed stands on its command line, and what it
-//! answered the kernel is in a file in memory. So a new supervisor takes a descriptor of the connection from it, and has it let go
-//! in order. That works whether the old supervisor is gone or still lives ([`crate::channels::offer`]).
+//! A daemon has all that its supervisor knows of the FUSE connection: the connection's description is on its command line,
+//! and its reply to FUSE_INIT is in a memfd. So a new supervisor takes a descriptor of the connection from the daemon, and
+//! asks the daemon to release the mount. That works whether the old supervisor is gone or lives
+//! ([`crate::channels::offer`]).
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -24,7 +25,7 @@ use crate::os::other_process::{self, OtherProcess, command_line};
 use crate::os::{device, lock_exclusive, mountinfo, process};
 use crate::printable::shell_word;
 
-/// How often to look whether the kernel holds the last threads of a daemon.
+/// How often to check whether a daemon is gone, apart from threads that are blocked in the kernel.
 const HELD_POLL: Duration = Duration::from_millis(50);
 /// How long the daemon of a mount that is taken over may make no progress in letting go of it and closing the store.
 const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
@@ -33,26 +34,26 @@ const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct RunningDaemon {
     pub(crate) process: OtherProcess,
-    /// Its mount, which is live.
+    /// The paths of the daemon's mount, which is live.
     pub(crate) place: MountPaths,
-    /// One more descriptor of its connection.
+    /// This process's own descriptor of the daemon's FUSE connection.
     device: OwnedFd,
     pub(super) handed: ConnectionInfo,
-    /// `None` if the daemon cannot hand its mount over: before version 0.3 that needed Linux 6.16.
+    /// The daemon's reply to FUSE_INIT. `None` if it cannot hand over, which needed Linux 6.16 before version 0.3.
     answer: Option<Vec<u8>>,
     known: File,
-    /// Its supervisor, if that lives.
+    /// `None` if the daemon's supervisor has exited.
     pub(crate) supervisor: Option<OtherProcess>,
 }
 
 impl RunningDaemon {
-    /// Whether its daemon can release the connection to another one.
+    /// Whether the daemon can release the FUSE connection to another daemon.
     pub(crate) fn can_hand_over(&self) -> bool {
         self.answer.is_some()
     }
 
-    /// Makes its daemon close the store and exit. One that cannot hand over has its connection aborted, which leaves the dead mount
-    /// in place until it is replaced.
+    /// Makes the daemon close the store and exit. If it cannot hand over, its connection is aborted, which leaves the dead
+    /// mount in place until it is replaced.
     pub(crate) fn dismiss(&self) -> Result<()> {
         if self.can_hand_over() {
             return self.process.signal(signals::HAND_OVER);
@@ -61,7 +62,7 @@ impl RunningDaemon {
         aborted.map_err(|e| Error::os("cannot abort the FUSE connection", e))
     }
 
-    /// Keeps others from supervising it. Returns the claim on its supervisor, if it has one.
+    /// Keeps other processes from taking this daemon's mount over. Returns the claim on its supervisor, if it has one.
     fn claim(&self) -> Result<Option<Predecessor>> {
         let predecessor =
             self.supervisor.as_ref().map(|it| Predecessor::claim(it.pid, self.process.pid)).transpose()?;
@@ -74,19 +75,19 @@ impl RunningDaemon {
         Err(Error::new(Kind::Busy, why))
     }
 
-    /// Waits a moment for its end, and returns whether it came. Threads that the kernel holds end only once the next daemon answers.
+    /// Waits a moment, and returns whether the daemon is gone. Threads that wait for the next daemon do not count.
     pub(super) fn is_gone(&self) -> bool {
         self.process.has_ended(HELD_POLL) || threads::are_held(self.process.pid)
     }
 
-    /// Waits for its end, and passes its progress to `tell`. Fails once it has made none for `limit`.
+    /// Waits for the daemon's end, and passes its progress to `tell`. Fails once it has made no progress for `limit`.
     pub(super) fn wait_for_end(&self, limit: Duration, tell: Tell) -> Result<()> {
         self.wait_until(|| self.is_gone(), limit, tell)
     }
 
-    /// Like [`RunningDaemon::is_gone`], but it is enough that it has released the connection.
+    /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
     fn has_let_go(&self) -> bool {
-        // The wait comes second, since the daemon still sends two notifications after the journal's end.
+        // Read the journal before `is_gone` waits, since the daemon sends two more notifications after ending it.
         let has_ended_journal = Connection::is_let_go(&self.known);
         self.is_gone() || has_ended_journal
     }
@@ -109,8 +110,8 @@ impl RunningDaemon {
         Error::new(Kind::Busy, why)
     }
 
-    /// Has it let go of its mount, once `next` has shown that it could serve. Returns its connection, and its supervisor if that
-    /// stands by. After an error the daemon goes on. With `bounds_wait`, the daemon may still be closing the store afterwards.
+    /// Makes the daemon release its mount, once `next` has passed its self-check. Returns the connection, and the old
+    /// supervisor if it stands by. After an error the daemon serves on. With `bounds_wait`, the store may still be open.
     pub(super) fn take_over(
         self,
         mut next: Command,
@@ -124,7 +125,7 @@ impl RunningDaemon {
         self.dismiss().map_err(stays)?;
         let is_free = || if bounds_wait { self.has_let_go() } else { self.is_gone() };
         self.wait_until(is_free, LETTING_GO_WAIT, tell).map_err(stays)?;
-        // From here on nobody else serves it.
+        // From here on, no other process serves the mount.
         let is_handed_over = self.can_hand_over();
         let predecessor = predecessor.map(Predecessor::displace).transpose()?.flatten();
         let connection = Connection::inherit(self.device, self.handed, self.answer, self.known);
@@ -136,11 +137,11 @@ impl RunningDaemon {
     }
 }
 
-/// The daemon that serves `store` at `mountpoint`, if its supervisor is gone or it `is_wanted` all the same. Both paths are
-/// canonical, and `tenant` is the caller's `--tenant`.
+/// Finds the supervised daemon that serves `store` at `mountpoint`. A daemon whose supervisor lives is returned only if it
+/// `is_wanted`, for a reload or a take-over. Both paths are canonical, and `tenant` is the caller's `--tenant`.
 ///
 /// # Errors
-/// [`Kind::Unsupported`] where it can be given to nobody.
+/// [`Kind::Unsupported`] if such a daemon runs, but its mount cannot be taken over.
 pub(crate) fn find(
     store: PathBuf,
     mountpoint: PathBuf,
@@ -188,7 +189,7 @@ pub(crate) fn find(
     let mut answer = Vec::new();
     let read = memory::find(pid, memory::ANSWER).map(|mut file| file.read_to_end(&mut answer));
     let answer = matches!(read, Some(Ok(1..))).then_some(answer);
-    // A connection's first daemon has saved its answer, if it ever does, before its mount appears.
+    // Only a later daemon can still be starting: the first saves its FUSE_INIT reply, if ever, before the mount appears.
     if answer.is_none() && handed.was_served() {
         let why = "its daemon is still starting (try again)";
         return Err(Error::new(Kind::Busy, format!("the mount at {at} cannot be taken over yet: {why}")));
@@ -199,13 +200,13 @@ pub(crate) fn find(
     }
     let served = process.descriptor_of(device::DEVICE.as_ref());
     let served = served.ok_or_else(|| cannot("the kernel does not allow access to its FUSE connection"))?;
-    // Of its own: what the daemon has taken and not answered must fail when that dies.
+    // Use a clone of the device, so that the requests which the daemon has read and not answered fail when it dies.
     let device = device::clone_connection(served.as_fd())?;
     let place = MountPaths { store, mountpoint, replaced: Some(number) };
     Ok(Some(RunningDaemon { process, place, device, handed, answer, known, supervisor }))
 }
 
-/// Waits for a daemon whose mount is ready before its store is. Returns `false` if it has ended instead.
+/// Waits for a daemon with `--max-wait`, whose mount is ready before its store, to serve. Returns `false` if it ends.
 fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: Tell) -> Result<bool> {
     let mut stall = StallLimit::new(store, LETTING_GO_WAIT);
     while memory::find(daemon.pid, memory::ANSWER).is_none() {
@@ -230,7 +231,7 @@ fn supervisor_of(daemon: u32, handed: &ConnectionInfo) -> Option<OtherProcess> {
     process::parent(daemon).filter(|parent| Some(*parent) == handed.keeper()).and_then(OtherProcess::open)
 }
 
-/// What a process was handed by its supervisor, if it is a supervised daemon.
+/// The connection that a supervisor has passed to the process `pid`. `None` unless that is a supervised daemon.
 fn handed_to(pid: u32) -> Option<ConnectionInfo> {
     launch::option_of(pid, launch::HANDED)?.parse().ok()
 }

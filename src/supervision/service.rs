@@ -1,6 +1,6 @@
-//! What a service manager is told by its protocol (sd_notify): one datagram a message to the socket in `NOTIFY_SOCKET`.
+//! Notifies a service manager such as systemd (sd_notify). Each message is one datagram to the socket in `NOTIFY_SOCKET`.
 //!
-//! Only the process that the manager started speaks, and nobody that it starts inherits the socket's name.
+//! Only the process that the manager started sends messages. Its children do not inherit the socket's name.
 
 use std::ffi::OsString;
 use std::os::linux::net::SocketAddrExt;
@@ -15,16 +15,15 @@ use parking_lot::Mutex;
 use crate::printable::one_line;
 use crate::store::StandInCause;
 
-/// The name of the socket.
 const SOCKET: &str = "NOTIFY_SOCKET";
-/// How often the manager wants to hear of a service that is well.
+/// The environment variable with the timeout of the service manager's watchdog, in microseconds.
 const WATCHDOG: &str = "WATCHDOG_USEC";
-/// The process that is to say so.
+/// The environment variable with the pid of the process that must send the watchdog's pings.
 const WATCHDOG_PROCESS: &str = "WATCHDOG_PID";
-/// How much longer a start, reload or stop that makes progress may take.
+/// The time by which each report of progress extends the manager's timeout for a start, reload or stop.
 const MORE_TIME: Duration = Duration::from_secs(30);
 
-/// A command that cannot speak to the service manager.
+/// Builds a command whose environment lacks the service manager's socket and watchdog timeout.
 pub(super) fn without_manager(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.env_remove(SOCKET).env_remove(WATCHDOG);
@@ -35,12 +34,12 @@ pub(super) fn without_manager(program: &Path) -> Command {
 #[derive(Debug, Default)]
 pub(crate) struct Service {
     socket: Option<(UnixDatagram, SocketAddr)>,
-    /// What ends each status line while a stand-in serves.
+    /// The suffix of each status line while a stand-in serves. It is empty otherwise.
     stand_in: Mutex<String>,
 }
 
 impl Service {
-    /// The one in the environment. A name that nobody can send to is as good as none.
+    /// Uses the socket that `NOTIFY_SOCKET` names. Without a usable name, the result sends nothing.
     pub(crate) fn take() -> Service {
         Service::at(std::env::var_os(SOCKET))
     }
@@ -56,7 +55,7 @@ impl Service {
         Service { socket: socket.inspect_err(warn).ok(), ..Service::default() }
     }
 
-    /// How often it wants to hear that the service is well: no more than half its patience goes by in between.
+    /// How often to ping the manager's watchdog, which is half its timeout. `None` if it expects no pings from us.
     pub(crate) fn watchdog(&self) -> Option<Duration> {
         let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
         let meant = number(WATCHDOG_PROCESS).is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -64,25 +63,25 @@ impl Service {
         (meant && self.socket.is_some()).then(|| Duration::from_micros(usec / 2))
     }
 
-    /// The store is being opened or closed, and that advances.
+    /// Reports progress in opening or closing the store, which extends the manager's timeout and pings its watchdog.
     pub(crate) fn progress(&self, phase: &str, count: u64) {
         let more = MORE_TIME.as_micros();
         let status = self.status_line(&format!("{phase}: {count}"));
         self.send(&format!("{status}\nEXTEND_TIMEOUT_USEC={more}\nWATCHDOG=1"));
     }
 
-    /// The mount answers.
+    /// Tells the service manager that the mount answers requests.
     pub(crate) fn ready(&self, mountpoint: &Path) {
         let status = self.status_line(&format!("Serving {}", mountpoint.display()));
         self.send(&format!("READY=1\n{status}"));
     }
 
-    /// The mount still answers.
+    /// Pings the service manager's watchdog.
     pub(crate) fn well(&self) {
         self.send("WATCHDOG=1");
     }
 
-    /// What there is to say.
+    /// Sets the status line that `systemctl status` shows.
     pub(crate) fn status(&self, sentence: &str) {
         self.send(&self.status_line(sentence));
     }
@@ -103,7 +102,7 @@ impl Service {
         format!("STATUS={}{}", one_line(sentence), self.stand_in.lock())
     }
 
-    /// The end has begun.
+    /// Tells the service manager that the unmount has begun.
     pub(crate) fn stopping(&self) {
         self.send("STOPPING=1\nSTATUS=Unmounting");
     }

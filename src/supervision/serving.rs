@@ -10,17 +10,17 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// What answers the mount's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Server {
-    /// The store, however long that takes. If it does not open, the daemon's start fails.
+    /// The real store serves, however long it takes to open. If it does not open, the daemon's start fails.
     Store,
     StandIn,
 }
 
-/// The state of a mount, as far as it decides.
+/// The facts about a mount that decide whether the store or a stand-in serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Situation {
-    /// `--serve-without-drive`, with a drive.
+    /// The mount has `--serve-without-drive`, and `--require-drive` names a drive.
     pub(crate) may_lack_drive: bool,
-    /// `--max-wait`.
+    /// The mount has `--max-wait`.
     pub(crate) bounds_wait: bool,
     /// A stand-in would have neither an outline nor a tenants file, so the tenants' volumes would fail.
     pub(crate) lacks_tenants: bool,
@@ -55,7 +55,7 @@ impl Occasion {
         }
     }
 
-    /// The occasion of the daemon that a reload is about to start.
+    /// The occasion of the daemon that a reload is about to start. If a stand-in serves now, that counts as a restart.
     pub(crate) fn of_reload(has_stand_in: bool) -> Occasion {
         Occasion::of_daemon(true, !has_stand_in)
     }
@@ -64,13 +64,13 @@ impl Occasion {
 /// What keeps the store from serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
-    /// It is being closed or opened.
+    /// The store is being closed by the last daemon, or opened by the next.
     Opening,
-    /// Its drive has failed or hangs, or the store is damaged or deleted.
+    /// The store's drive has failed or hangs, or the store is damaged or deleted.
     Drive,
-    /// Another mount has it.
+    /// Another mount has locked the store.
     Locked,
-    /// It does not open for a reason that may lie in the options, such as a drive that is not mounted or an unreachable etcd.
+    /// The store does not open for a reason that may lie in the options, such as an unmounted drive or an unreachable etcd.
     Refused,
 }
 

@@ -15,25 +15,24 @@ use crate::error::Result;
 use crate::os::device::Inherited;
 use crate::os::other_process::OWN_PROGRAM;
 
-/// What the mount command gives a supervisor.
 pub(crate) struct Setup<'a> {
     pub(crate) audience: &'a dyn Audience,
     pub(crate) service: Arc<Service>,
     pub(crate) place: MountPaths,
     pub(crate) settings: MountSettings,
-    /// The path by which this program was started. When that file is replaced, the next daemon is of the new one.
+    /// The path by which this program was started. If that file is replaced, the next daemon runs the new program.
     pub(crate) program: PathBuf,
-    /// Sorts the arguments of a mount or reload into the daemon's and the supervisor's.
+    /// Splits the arguments of a mount or reload into the daemon's command line and the supervisor's own options.
     pub(crate) options_of: fn(&[OsString]) -> Options,
     pub(crate) in_background: bool,
-    /// After a take-over, the process stays until it is stopped or its successor ends. A container that exits would be
-    /// restarted, and take the mount back.
+    /// Whether this process stays after another supervisor has taken its mount over, until it is stopped or the successor
+    /// ends. A container that exits would be restarted, and would take the mount back.
     pub(crate) lingers: bool,
-    /// The descriptors that the process inherited, until the first daemon has read what it was to.
+    /// The descriptors that this process inherited. They stay open until the first daemon, which may read one, serves.
     pub(crate) inherited: Option<Inherited>,
 }
 
-/// Those who wait for a mount.
+/// Passes a mount's progress and readiness on to those who wait for it, such as the mount command and systemd.
 pub(crate) trait Audience {
     /// A long step of a daemon has reached `count`.
     fn progress(&self, phase: &str, count: u64);
@@ -42,7 +41,7 @@ pub(crate) trait Audience {
 }
 
 impl Setup<'_> {
-    /// The command of a daemon, with paths that mean the same from everywhere.
+    /// Builds the command that starts a daemon, with absolute paths. `is_own_program` selects our own executable.
     pub(super) fn command(&self, options: &Options, is_own_program: bool) -> Command {
         let program = if is_own_program { Path::new(OWN_PROGRAM) } else { &self.program };
         let mut command = service::without_manager(program);

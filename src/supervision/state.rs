@@ -1,13 +1,13 @@
 //! What a supervisor decides. [`State::step`] makes no system call and reads no clock, so `model.rs` can try it in every order.
 //!
-//! A daemon that dies is followed by another one, the later the more of them have died in a row. While none starts, what programs
-//! ask fails. A daemon that serves is asked to make way only for one whose program has shown that it could serve.
+//! A daemon that dies is replaced, after a pause that grows with the deaths in a row. If no daemon will start, programs'
+//! calls fail. A serving daemon is asked to release the mount only after the new program has passed its self-check.
 //!
 //! A take-over is on *probation* until its first daemon serves, or with `--probation` until that has served for a time. If the
 //! daemon dies meanwhile, the old supervisor gets the mount back.
 //!
-//! With `--max-wait`, a daemon opens its store before it takes the connection, and releases that before it closes the store. If no
-//! daemon holds the connection for that long, an *interim* daemon serves a stand-in on it.
+//! With `--max-wait`, a daemon opens its store before it takes the connection, and releases the connection before it closes
+//! the store. If no daemon has the connection for that long, an *interim* daemon serves a stand-in on it.
 
 use std::ffi::OsString;
 use std::mem::{replace, take};
@@ -16,19 +16,19 @@ use std::time::Duration;
 use super::serving::{Obstacle, RETRY_PAUSE, Server, Situation, choose};
 use crate::channels::launch::{NO_DAEMON, Outage};
 
-/// How long to wait before the start that follows a second death in a row; each further one doubles it.
+/// The pause before a restart after the second death in a row. Each further death doubles it.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
-/// A daemon that has served for so long ends a row of deaths.
+/// If a daemon has served for this long, its death counts as the first in a row again.
 const SERVED_WELL: Duration = Duration::from_secs(60);
-/// How long a drive stays unused after its second outage in a row. Each return costs a scan, so each further one doubles it.
+/// How long a drive stays unused after its second outage in a row. Each further one doubles it, as a return costs a scan.
 const FIRST_OUTAGE_PAUSE: Duration = Duration::from_secs(5);
 const LAST_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
-/// A daemon that has served for so long ends a row of outages.
+/// If a daemon has served for this long, the drive's next outage counts as the first in a row again.
 const STEADY: Duration = Duration::from_secs(3600);
-/// So many starts in a row may fail before programs are not left waiting for the next one: the second is of the program that served last.
+/// After this many failed starts in a row, programs' calls fail instead of waiting. The second start uses our own program.
 const PATIENT_STARTS: u32 = 2;
-/// So many more may fail if they were killed, as for memory, or had the options of a reload: the next one may well succeed.
+/// This many more starts may fail if the daemon was killed, as for lack of memory, or had a reload's new options.
 const EXCUSED_STARTS: u32 = 2;
 /// How often a supervisor without a daemon looks at the mount and at its offer.
 pub(super) const LOOK_PAUSE: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ pub(crate) struct Options {
     pub(crate) watchdog: Option<Duration>,
     pub(crate) max_wait: Option<Duration>,
     pub(crate) probation: Option<Duration>,
-    /// `--serve-without-drive`, with a drive.
+    /// The mount has `--serve-without-drive`, and `--require-drive` names a drive.
     pub(crate) may_lack_drive: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) enum Event {
     Asked,
     /// The result of [`Action::ReadMailbox`]: the options of a reload, if one waits.
     Mail(Option<Options>),
-    /// The result of [`Action::TryOut`]: why the installed program could not serve, if so. It is lost if the daemon ends first.
+    /// The result of [`Action::TryOut`]: the self-check's error, if any. It is dropped if the daemon ends first.
     Tried(Option<String>),
     /// The daemon has opened its store, and asks for the connection.
     Opened,
@@ -77,7 +77,7 @@ pub(super) enum Event {
     Alarm {
         is_free: bool,
     },
-    /// The interim daemon serves.
+    /// The interim daemon has begun to serve. `has_lost_place` means the same as in [`Event::Ready`].
     InterimReady {
         has_lost_place: bool,
     },
@@ -95,18 +95,18 @@ pub(super) enum Event {
     },
     /// The daemon is gone.
     Ended(End),
-    /// The supervisor has no daemon, and has looked around.
+    /// The supervisor has no daemon, and has polled the state of the mount, the offer and the mailbox.
     Looked(Look),
 }
 
 /// How a daemon has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct End {
-    /// How long it has served, if it ever did.
+    /// How long the daemon has served, or `None` if it never did.
     pub(super) served: Option<Duration>,
-    /// It has released the mount, or closed the store after an unmount.
+    /// The daemon has ended cleanly: it has released the mount, or closed the store after an unmount.
     pub(super) is_in_order: bool,
-    /// A signal has made it unmount. Programs may still hold the connection, but nobody could find it.
+    /// A signal has made the daemon unmount. Programs may still use the connection, but it has no mountpoint any more.
     pub(super) has_unmounted: bool,
     pub(super) was_killed: bool,
     /// Whether `cause` is a sentence of the daemon or the watchdog, and not just an exit status.
@@ -114,11 +114,11 @@ pub(super) struct End {
     pub(super) cause: String,
 }
 
-/// What a supervisor without a daemon sees.
+/// What a supervisor without a daemon finds when it polls the mount, the offer and the mailbox.
 pub(super) struct Look {
     /// Another supervisor is taking the mount over, or has taken it and still runs.
     pub(super) is_claimed: bool,
-    /// This supervisor has asked for that, and so stays until it has succeeded.
+    /// This supervisor has asked its predecessor to take the mount back, and so stays until that has succeeded.
     pub(super) has_recalled: bool,
     /// Another supervisor's daemon has served the mount.
     pub(super) is_taken: bool,
@@ -126,7 +126,7 @@ pub(super) struct Look {
     pub(super) is_unmounted: bool,
     /// The next daemon gets a new connection, but the dead mount that it would replace has been unmounted.
     pub(super) has_lost_place: bool,
-    /// The command of the last reload still waits.
+    /// The command that asked for the last reload is still waiting for its answer.
     pub(super) is_awaited: bool,
     /// The time of the last [`Action::Wait`] has passed.
     pub(super) is_due: bool,
@@ -140,38 +140,38 @@ pub(super) enum Action {
     GiveTurn,
     SetAlarm(Duration),
     StartInterim(Start),
-    /// Puts the mount in its place while the interim daemon serves it, and tells all who wait.
+    /// Attaches the mount at its mountpoint while the interim daemon serves it, and reports that it is live.
     AnnounceInterim,
     /// Asks the interim daemon to release the connection.
     DismissInterim,
-    /// Puts the mount in its place, and tells all who wait that it is served.
+    /// Attaches the mount at its mountpoint, and reports to the mount command and the service manager that it is live.
     Announce,
     /// Tells the old supervisor that the take-over has succeeded.
     Confirm,
     /// Has the watchdog use this limit.
     Watch(Option<Duration>),
     ReadMailbox,
-    /// Has the installed program show whether it could serve.
+    /// Runs the installed program's self-check with these options, to see whether it could serve the mount.
     TryOut(Options),
     /// Asks the daemon to release the mount.
     HandOver,
     /// Reports why the daemon is not asked to release the mount.
     Decline(String),
-    /// Answers a reload: with the reason if it has failed.
+    /// Answers a reload, with `None` for success and otherwise with the reason for its failure.
     Answer(Option<String>),
     /// Tells the daemon, if there is one, and the service manager that the mount is ending.
     Stop,
-    /// Has the mount served on until the heir takes it.
+    /// Keeps the mount served, asks the predecessor to take it back, and schedules another [`Event::Stop`].
     GiveBack,
-    /// Kills the daemon for this fault of its drive, on which it could not close the store.
+    /// Kills the daemon to release a drive that has this fault. The daemon could not close the store on such a drive.
     LetDriveGo(String),
-    /// Kills the daemon, which has done this for too long.
+    /// Kills a frozen daemon. The text completes the log message "the daemon has ...", as in "not answered".
     Kill(&'static str),
-    /// Gives the daemon the watchdog's time again.
+    /// Restarts the watchdog's timer instead of killing the daemon.
     Spare,
     /// Keeps the mount that another supervisor has failed to take over.
     Resume,
-    /// Ends the connection, which fails all calls that wait. The dead mount keeps its place for the next one.
+    /// Replaces the FUSE connection, which fails all waiting calls. The dead mount stays until the new one replaces it.
     Reconnect,
     /// Reports that the daemon has died or did not start, with the cause and the pause before the next one.
     Complain(&'static str, String, Duration),
@@ -218,7 +218,7 @@ pub(super) enum Phase {
     Pausing,
 }
 
-/// Whether the daemon has the connection.
+/// Whether the daemon lacks the FUSE connection, has asked for it, or has it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Turn {
     #[default]
@@ -231,12 +231,12 @@ pub(super) enum Turn {
 pub(super) enum Interim {
     #[default]
     None,
-    /// It starts at the alarm.
+    /// The interim daemon starts when the time of [`Action::SetAlarm`] has passed.
     Due,
     Starting,
     Serving,
     Leaving,
-    /// It could not start, so calls wait for this daemon.
+    /// The interim daemon could not start, so calls wait for the store's daemon.
     Impossible,
 }
 
@@ -246,16 +246,16 @@ impl Interim {
     }
 }
 
-/// How far a reload is that has no answer yet.
+/// The progress of a reload that has not been answered yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) enum Reload {
     #[default]
     None,
     /// The next daemon gets these options.
     Proposed(Options),
-    /// The daemon that is starting has these options. They hold once it serves.
+    /// The daemon that is starting has these options. They come into force once it serves.
     Starting(Options),
-    /// Its daemon did not start. The command hears why once the next daemon serves, or has failed too.
+    /// The reload's daemon did not start. The command gets this reason once the next daemon serves, or has failed too.
     Failed(String),
 }
 
@@ -275,7 +275,7 @@ pub(super) struct State {
     /// The mount is being taken over, and its old supervisor resumes if this one exits.
     pub(super) is_on_probation: bool,
     pub(super) is_stopping: bool,
-    /// The supervisor ends as soon as an heir has the mount.
+    /// The supervisor was told to stop, and exits as soon as another supervisor has the mount.
     pub(super) is_giving_back: bool,
     /// A signal has asked for a new daemon, and the mailbox has not been read since.
     pub(super) is_asked: bool,
@@ -284,11 +284,11 @@ pub(super) struct State {
     pub(super) is_next_requested: bool,
     /// The pause that follows the drive's next outage.
     pub(super) outage_pause: Duration,
-    /// Deaths in a row.
+    /// The number of daemons in a row that have died or failed to start.
     pub(super) deaths: u32,
-    /// Starts in a row that came to nothing.
+    /// The number of daemons in a row that have ended before they served.
     pub(super) failed_starts: u32,
-    /// How many of those count towards [`EXCUSED_STARTS`].
+    /// How many of the failed starts count towards [`EXCUSED_STARTS`].
     pub(super) excused_starts: u32,
 }
 
@@ -336,7 +336,7 @@ impl State {
             Event::Asked => Vec::new(),
             Event::Mail(options) => self.take_request(options),
             Event::Tried(refusal) => self.end_trial(refusal),
-            // The daemon has been asked to release the mount again.
+            // A stop came during the probation, so the daemon has already been asked to release the mount.
             Event::Ready { .. } if self.is_on_probation && self.is_stopping => Vec::new(),
             Event::Ready { .. } => self.serve(),
             Event::ProbationOver => self.end_probation(),
@@ -350,7 +350,7 @@ impl State {
             Event::Ended(end) => self.lose_daemon(end),
             Event::Looked(look) => self.go_on(&look),
         };
-        // A daemon that is starting does not listen yet, and may be of a program that has been replaced since.
+        // Put a request off while a daemon starts: it handles no signal yet, and its program may have been replaced since.
         if matches!(self.phase, Phase::Serving | Phase::Pausing) && take(&mut self.is_asked) {
             actions.extend(self.answer_failure().into_iter().chain([Action::ReadMailbox]));
         }
@@ -361,7 +361,7 @@ impl State {
     fn stop(&mut self, has_heir: bool) -> Vec<Action> {
         if self.is_on_probation {
             self.is_stopping = true;
-            // This signal ends a daemon that does not serve yet, and never makes one unmount.
+            // The hand-over signal ends a daemon that does not serve yet. Unlike SIGTERM, it never makes a daemon unmount.
             return vec![Action::HandOver];
         }
         if has_heir && !self.is_stopping {
@@ -444,12 +444,12 @@ impl State {
         vec![Action::AnnounceInterim]
     }
 
-    /// Whether so many starts have failed that no program is left waiting for the store.
+    /// Whether so many starts have failed in a row that programs should no longer wait for the store.
     fn is_out_of_patience(&self) -> bool {
         self.failed_starts >= PATIENT_STARTS + self.excused_starts
     }
 
-    /// Whether that has ended the connection. A mount that may lack its drive first tries a stand-in, with each program.
+    /// Whether so many starts have failed that the connection is ended. If allowed, two stand-ins are tried first.
     fn has_given_up(&self) -> bool {
         let of_stand_ins = if self.options.has_stand_in(Obstacle::Refused) { PATIENT_STARTS } else { 0 };
         self.failed_starts >= PATIENT_STARTS + self.excused_starts + of_stand_ins
@@ -462,7 +462,7 @@ impl State {
     fn take_request(&mut self, options: Option<Options>) -> Vec<Action> {
         self.reload = options.map_or(take(&mut self.reload), Reload::Proposed);
         match &self.reload {
-            // The signal says that somebody has mended what was wrong.
+            // A signal during the pause ends the pause, since it suggests that somebody has mended the fault.
             _ if self.phase == Phase::Pausing => vec![Action::Wait(Duration::ZERO)],
             // Requests that come during a trial share its result.
             _ if replace(&mut self.is_trying, true) => Vec::new(),
@@ -527,7 +527,7 @@ impl State {
     }
 
     fn go_on(&mut self, look: &Look) -> Vec<Action> {
-        // The interim daemon may be answering the kernel's first message, which the next daemon must know of.
+        // The interim daemon may be answering FUSE_INIT, and the next daemon must be told of that reply.
         if self.interim == Interim::Starting {
             return vec![Action::Wait(LOOK_PAUSE)];
         }
@@ -613,7 +613,7 @@ impl State {
     }
 }
 
-/// How long to wait after so many deaths in a row: after the first not at all.
+/// The pause before a restart after this many deaths in a row. There is none after the first death.
 fn pause_after(deaths: u32) -> Duration {
     match deaths.checked_sub(2) {
         None => Duration::ZERO,

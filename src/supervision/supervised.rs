@@ -19,7 +19,7 @@ use crate::printable::shell_word;
 use crate::store::Store;
 use crate::sync::spawn;
 
-/// Takes the connection off stdin.
+/// Takes the FUSE connection that the supervisor has passed on stdin, and points stdin to /dev/null.
 pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Result<Takeover> {
     let failed = |e: rustix::io::Errno| Error::os("cannot receive the FUSE connection on stdin", e);
     let kept = rustix::io::fcntl_dupfd_cloexec(std::io::stdin(), 3).map_err(failed)?;
@@ -34,14 +34,14 @@ pub(crate) fn file_of_supervisor(name: &str) -> Option<File> {
     memory::find(std::os::unix::process::parent_id(), name)
 }
 
-/// Whether the supervisor is known to run on, so that a signal to stop has come from somebody else.
+/// Whether the supervisor is known not to be stopping, so that a signal to stop must have come from somebody else.
 pub(crate) fn supervisor_runs_on() -> bool {
     file_of_supervisor(memory::STOPPING)
         .and_then(|file| file.metadata().ok())
         .is_some_and(|meta| meta.len() == 0)
 }
 
-/// The supervisor of this daemon.
+/// Opens a pidfd of this daemon's supervisor, which is its parent.
 pub(crate) fn supervisor() -> Result<OtherProcess> {
     OtherProcess::open(std::os::unix::process::parent_id())
         .ok_or_else(|| Error::new(Kind::NotFound, "cannot watch the supervisor process"))
@@ -50,7 +50,7 @@ pub(crate) fn supervisor() -> Result<OtherProcess> {
 /// Has this daemon release the mount, if the installed program shows that it could serve. The supervisor then starts the
 /// next daemon as after a crash, whereas a signal to the supervisor would be a reload.
 pub(crate) fn make_way() -> Result<()> {
-    // The trial takes this process for its supervisor.
+    // The self-check looks for this file in its parent, which is this process, so keep it open meanwhile.
     let _files = file_of_supervisor(memory::FILES);
     let mut words = std::env::args_os();
     let mut command = Command::new(words.next().unwrap_or_default());

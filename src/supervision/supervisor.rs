@@ -1,8 +1,8 @@
 //! `fencefs mount --supervise`: the process beside the daemon that starts it again when it dies.
 //!
-//! It keeps the connection to the kernel ([`crate::fuse::Connection`]), so the mount outlives the daemon: programs wait, and
-//! the next daemon takes over where the last one left. Where that cannot be (the daemon is too old for this kernel, or somebody
-//! ended the connection) it mounts anew, in the dead mount's place. It serves nothing itself and touches no store.
+//! It keeps the FUSE connection open ([`crate::fuse::Connection`]), so the mount outlives the daemon: programs wait, and
+//! the next daemon continues. If that is impossible (the daemon is too old for this kernel, or somebody aborted the
+//! connection), it replaces the dead mount with a new one. It serves nothing itself and touches no store.
 //!
 //! This file turns what happens into events, and carries out the actions that [`super::state`] decides on.
 
@@ -45,9 +45,9 @@ const INTERIM_WAIT: Duration = Duration::from_secs(10);
 enum Input {
     Stop,
     Asked,
-    /// The report of the child with this ID.
+    /// A report about the daemon or interim daemon with this pid.
     Child(u32, Report),
-    /// The result of a trial that began while the daemon with this ID served.
+    /// The result of a self-check that began while the daemon with this pid served.
     Tried(Option<u32>, Result<()>),
     Frozen,
 }
@@ -58,13 +58,12 @@ struct Supervisor<'a> {
     connection: Connection,
     daemon: Option<Child>,
     incarnation: Incarnation,
-    /// The exit status of the last daemon.
     last_status: Option<ExitStatus>,
     interim: Option<Child>,
     mailbox: Mailbox,
     offer: Offer,
     stopping: File,
-    /// The supervisor from which the mount was taken over, and which watches this claim.
+    /// Our claim on the supervisor from which the mount was taken over. That supervisor watches whether the claim lasts.
     predecessor: Option<Predecessor>,
     give_back: GiveBack,
     /// The stand-in that has served last, unless the store has served since. It is kept for the next daemon.
@@ -75,7 +74,7 @@ struct Supervisor<'a> {
     store_claim: Option<File>,
     watchdog: Arc<Watchdog>,
     tell: Sender<Input>,
-    /// The ends of the last [`Action::Wait`] and [`Action::SetAlarm`].
+    /// When the last [`Action::Wait`] ends. `alarm` is when the last [`Action::SetAlarm`] ends.
     due: Instant,
     alarm: Instant,
     /// When [`Event::Stop`] is repeated.
@@ -164,7 +163,7 @@ fn pid_of(child: Option<&Child>) -> Option<u32> {
     child.map(|child| child.process.pid)
 }
 
-/// The times that a supervisor waits for.
+/// The deadlines that a supervisor's main loop waits for.
 enum Timer {
     Look,
     Alarm,
@@ -175,7 +174,7 @@ enum Timer {
 }
 
 impl Supervisor<'_> {
-    /// Waits for an input or a timer. Returns `None` for one that needs no decision.
+    /// Waits for an input or a timer, and returns it as an event. Returns `None` if the state machine need not hear of it.
     fn next_event(&mut self, inputs: &Receiver<Input>) -> Result<Option<Event>> {
         fail::fail_point!("supervisor.on_probation", self.state.serves_on_probation(), |_| Err(
             Error::no_key()
@@ -311,12 +310,12 @@ impl Supervisor<'_> {
         Ok(Event::Stop { has_heir: may_return || self.is_claimed()? })
     }
 
-    /// The offer is withheld while an interim daemon runs.
+    /// Whether a successor claims the mount. None can while an interim daemon runs, since we then lock the offer ourselves.
     fn is_claimed(&self) -> Result<bool> {
         Ok(self.interim.is_none() && self.offer.is_claimed()?)
     }
 
-    /// `failure` says why the daemon could not be started.
+    /// Notes the daemon's end, and returns the event for it. `failure` is set if its process could not be started.
     fn end_daemon(&mut self, status: Option<ExitStatus>, failure: Option<String>) -> Result<Event> {
         self.watchdog.expect(Expect::Nothing);
         self.last_status = status;
@@ -368,7 +367,7 @@ impl Supervisor<'_> {
         Ok(self.state.has_served && self.connection.is_unseen() && !self.setup.place.has_own_mount()?)
     }
 
-    /// Returns the event that is the action's result, if it has one at once.
+    /// Carries out an action of the state machine. Returns the event that results from it, if there is one at once.
     fn carry_out(&mut self, action: Action) -> Result<Option<Event>> {
         match action {
             Action::Start(start) => return self.start(&start),
@@ -431,7 +430,7 @@ impl Supervisor<'_> {
             Action::Spare => self.watchdog.note_progress(),
             Action::Resume => {
                 log::warn!("another supervisor failed to take the mount over, so this one keeps it");
-                // The successor may have used the next daemon number.
+                // Skip one incarnation number, since the failed successor may have given it to its own daemon.
                 self.connection.hand();
             }
             Action::Reconnect if !self.connection.is_unseen() => self.reconnect()?,
@@ -525,7 +524,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Puts the mount in its place. Returns whether it, or the mount that it replaces, was there before.
+    /// Attaches the mount at its mountpoint. Returns whether this mount, or one that it replaces, was there before.
     fn attach(&mut self) -> Result<bool> {
         let place = &mut self.setup.place;
         self.connection.attach(&place.mountpoint, place.replaced)?;
@@ -573,7 +572,7 @@ impl Supervisor<'_> {
     fn exit(mut self, exit: Exit, inputs: &Receiver<Input>) -> Result<()> {
         self.store_claim = None;
         if let Some(interim) = &self.interim {
-            // Only a mount that goes on needs the requests that the interim daemon holds.
+            // The interim daemon must pass on its waiting requests only if the mount lives on under the old supervisor.
             if matches!(exit, Exit::GivenBack(_)) {
                 interim.signal(signals::HAND_OVER);
                 interim.process.has_ended(INTERIM_WAIT);
@@ -625,7 +624,7 @@ impl Supervisor<'_> {
     }
 }
 
-/// Waits until this process is stopped or its successor ends. If that gives the mount back, the mount command runs again.
+/// Idles until this process is stopped or the successor ends. If that gives the mount back, executes `mount` again.
 fn linger(setup: &Setup<'_>, offer: &Offer, inputs: &Receiver<Input>) -> Result<()> {
     while offer.is_claimed()? {
         if let Ok(Input::Stop) = inputs.recv_timeout(LOOK_PAUSE) {

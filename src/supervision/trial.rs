@@ -1,4 +1,4 @@
-//! Asks a program whether it could serve a mount, before the daemon that serves it now is asked to make way.
+//! The *trial*: a new program's self-check of whether it could serve a mount, before the running daemon releases it.
 
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
@@ -9,10 +9,10 @@ use crate::error::{Error, Kind, Result};
 use crate::os::other_process::ending;
 use crate::sync::spawn;
 
-/// How long a program may take to show that it could serve.
+/// How long a program's self-check may take.
 const TRIAL_WAIT: Duration = Duration::from_secs(30);
 
-/// Runs a program that is to say whether it could serve.
+/// Runs `command` with `--trial`. Fails unless the program reports in time that it could serve the mount.
 pub(super) fn ask(command: &mut Command) -> Result<()> {
     let failed = |e| Error::os("it cannot be started", e);
     let mut child =
@@ -28,7 +28,7 @@ pub(super) fn ask(command: &mut Command) -> Result<()> {
     let status = child.wait().map_err(failed)?;
     let how = match (outcome, status.code()) {
         (Some(outcome), _) => return outcome,
-        // The exit code for an invalid command line.
+        // A program exits with 2 if its command line is invalid.
         (None, Some(2)) => {
             "refused the mount's options (reload without those that are newer than that version)".to_owned()
         }

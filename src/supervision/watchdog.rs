@@ -13,7 +13,7 @@ use super::service::Service;
 use crate::error::Result;
 use crate::sync::spawn;
 
-/// The longest pause between two looks at the clock, and between two requests to the mount, which wake an idle daemon.
+/// The longest pause between two checks for a frozen daemon. The next constant limits the pause between two probe requests.
 const LONGEST_TICK: Duration = Duration::from_secs(1);
 const LONGEST_ASK_PAUSE: Duration = Duration::from_secs(5);
 
@@ -27,7 +27,7 @@ pub(super) struct Watchdog {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expect {
     Nothing,
-    /// Progress in its start. The limit doubles with each failed start in a row, so that a slow start ends at last.
+    /// The daemon must report progress. The limit doubles with each failed start in a row, so a slow start can finish.
     Progress {
         failed_starts: u32,
     },
@@ -58,7 +58,7 @@ impl Watchdog {
         repeat("watchdog-ask", pause.min(LONGEST_ASK_PAUSE), &watchdog, move |asker| {
             if asker.expects_answers() {
                 asker.times.lock().asked_at = Some(Instant::now());
-                // An error is an answer too.
+                // Any reply shows that the daemon is alive, even an error.
                 let answer =
                     rustix::fs::statx(CWD, &mountpoint, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS);
                 asker.times.lock().asked_at = None;
@@ -67,7 +67,7 @@ impl Watchdog {
         })?;
         let tick = pause.min(LONGEST_TICK);
         repeat("watchdog", tick, &watchdog, move |timer| {
-            // A restart by the manager ends the mount. So it gets only a frozen daemon that the supervisor will not replace.
+            // A restart by the service manager ends the mount, so stop pinging only if we will not replace the daemon.
             let needs_manager = limit.is_none() && timer.expects_answers() && timer.silence() >= tick;
             if ping_interval.is_some() && !needs_manager {
                 service.well();
@@ -92,7 +92,7 @@ impl Watchdog {
         self.times.lock().expected == Expect::Answers
     }
 
-    /// Ends the daemon's silence.
+    /// Restarts the time for which the daemon has been silent.
     pub(super) fn note_progress(&self) {
         self.times.lock().since = Instant::now();
     }
@@ -106,7 +106,7 @@ impl Watchdog {
         self.limit.is_some_and(|limit| self.silence() >= limit.saturating_mul(factor))
     }
 
-    /// A request that waited for this daemon's start counts from that start.
+    /// How long the daemon has not answered or made progress. A probe's wait counts only since this daemon began serving.
     pub(super) fn silence(&self) -> Duration {
         let times = self.times.lock();
         match (times.expected, times.asked_at) {

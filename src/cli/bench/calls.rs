@@ -17,7 +17,7 @@ use crate::error::{Error, Kind, Result};
 
 /// The alignment that O_DIRECT needs, and the size of a small read.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// The buffer of glibc's readdir(3).
+/// The size of the buffer that glibc's readdir(3) uses.
 const LISTING_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -63,7 +63,7 @@ pub(super) struct Style {
 /// One thread's buffers.
 pub(super) struct Client<'a> {
     style: Style,
-    /// What every value holds. It is not empty.
+    /// The content of every value. It is not empty.
     content: &'a [u8],
     buffer: &'a mut [u8],
     temporary: Vec<u8>,
@@ -100,7 +100,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Whether all of the last value read is right. A timed read compares only the last byte.
+    /// Whether the whole of the last value that was read is right. A timed read compares only the last byte.
     pub(super) fn is_intact(&self) -> bool {
         self.buffer == self.content
     }
@@ -171,7 +171,7 @@ fn look_up_missing(key: &CStr) -> Result<()> {
     }
 }
 
-/// The calls of Python's `os.makedirs(exist_ok=True)`.
+/// Makes directories with the same system calls as Python's `os.makedirs(exist_ok=True)`.
 fn make_directories(path: &Path) -> Result<()> {
     if let Some(parent) =
         path.parent().filter(|parent| !parent.as_os_str().is_empty() && stat(*parent).is_err())
@@ -193,7 +193,7 @@ pub(super) fn unlink(path: &Path) -> Result<()> {
     fs::remove_file(path).map_err(cannot("delete", path))
 }
 
-/// Unlike a drop, this reports that a value was not stored.
+/// Closes the file. Unlike a drop, this returns the error of close(2), which says that the value was not stored.
 #[allow(unsafe_code, reason = "no safe call returns the result of close(2)")]
 fn close(fd: OwnedFd, path: &Path) -> Result<()> {
     // SAFETY: the descriptor is owned, and is not used again.
@@ -213,7 +213,7 @@ fn read_mapped(fd: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(buffer.len())
 }
 
-/// The calls of opendir(3) and readdir(3). Names that begin with a dot do not count.
+/// Counts a directory's names with the system calls of opendir(3) and readdir(3). Names that begin with a dot do not count.
 fn count_names(path: &Path) -> Result<usize, Errno> {
     let fd =
         rustix::fs::openat(CWD, path, OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())?;

@@ -18,7 +18,7 @@ use crate::error::{Error, Kind, Result};
 pub(super) struct Load<'a> {
     pub(super) operation: Operation,
     pub(super) style: Style,
-    /// A multiple of [`calls::PAGE_BYTES`], above 0.
+    /// The size of each value. It must be a multiple of [`calls::PAGE_BYTES`], and above 0.
     pub(super) value_bytes: usize,
     pub(super) threads: usize,
     pub(super) paths: &'a [PathBuf],
@@ -29,7 +29,7 @@ pub(super) struct Load<'a> {
     pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
 }
 
-/// One more thread, which deletes a batch of old values whenever as many operations have ended.
+/// An extra thread that imitates eviction. It deletes `batch` of the `old` values after every `batch` operations.
 #[derive(Clone, Copy)]
 pub(super) struct Evictor<'a> {
     pub(super) old: &'a [PathBuf],
@@ -38,11 +38,11 @@ pub(super) struct Evictor<'a> {
 
 pub(super) struct Took {
     pub(super) elapsed: Duration,
-    /// Of this whole process.
+    /// The processor time that this whole process has used.
     pub(super) processor: Duration,
 }
 
-/// The operations of all threads.
+/// How many operations all threads together have begun and ended.
 #[derive(Default)]
 struct Counts {
     begun: AtomicUsize,
@@ -50,7 +50,7 @@ struct Counts {
 }
 
 impl Load<'_> {
-    /// The time leaves out the start and end of the threads, and the filling and checking of their buffers.
+    /// Runs the load. Its time leaves out the start and end of the threads, and the filling and checking of their buffers.
     pub(super) fn run(&self) -> Result<Took> {
         let content = &content(self.value_bytes);
         let counts = &Counts::default();
@@ -140,7 +140,7 @@ impl Evictor<'_> {
     }
 }
 
-/// The same bytes in every run, and none that a disk could compress.
+/// Makes a value's content: pseudo-random bytes that are the same in every run, and that no disk can compress.
 fn content(bytes: usize) -> Vec<u8> {
     let mut content = vec![0; bytes];
     let mut state = 1_u64;

@@ -73,7 +73,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
     let deleted = scratch::delete_all(&target)
         .inspect_err(|e| complain(&format!("{e} (the next fencefs bench deletes what this one has left)")));
     if let signal @ 1.. = caught.load(Ordering::Relaxed) {
-        // A shell leaves its script only if the command dies of the signal.
+        // Die of the signal, since only that makes a calling shell abort its script.
         signal_hook::low_level::emulate_default_handler(signal as i32)
             .map_err(|e| Error::os("cannot exit", e))?;
     }
@@ -84,7 +84,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
 fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()> + Sync)) -> Result<Report> {
     let began = Instant::now();
     let mut progress = Progress::new();
-    // The first turn must not pay for what others have written.
+    // Sync first, so that the first measurement does not pay for other programs' dirty pages.
     progress.update("syncing the store's filesystem", 0);
     target.disk.sync_filesystem()?;
     let room = room::measure(target, VALUE_BYTES[0])?;

@@ -37,7 +37,7 @@ pub(super) struct Report {
     pub(super) notes: BTreeSet<String>,
 }
 
-/// One side of a row.
+/// The speed of one row's operation, either on the mount or on the plain filesystem.
 #[derive(Serialize)]
 struct Rates {
     values: usize,

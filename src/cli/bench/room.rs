@@ -8,16 +8,16 @@ use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::store::{free_floor, free_inodes_floor};
 
-/// The most files for one value: itself, three directories of its key, and two shards.
+/// The most inodes that one value needs: its record, three directories of its key, and two shards.
 const FILES_A_VALUE: u64 = 6;
-/// What those files take beside the value's own bytes.
+/// The space that those inodes take in addition to the value's own bytes.
 const OVERHEAD_BYTES: u64 = FILES_A_VALUE * 4096;
-/// The benchmark takes one in so many parts of the room in a quota. The rest is for other writers, and for the blocks that XFS allocates ahead.
+/// The benchmark uses a quota's free room divided by this. The rest is for other writers and XFS's preallocated blocks.
 const QUOTA_PARTS: u64 = 2;
-/// The same for the disk. It also frees blocks late, and the daemon keeps room there for open files to double.
+/// Like [`QUOTA_PARTS`], for the disk. It frees blocks late, and the daemon keeps room there for open files to double.
 const DISK_PARTS: u64 = 4;
 
-/// The room under the tightest limit.
+/// How many values fit under the tightest limit, and the name of that limit.
 pub(super) struct Room {
     pub(super) values: usize,
     pub(super) limit: &'static str,
@@ -39,7 +39,7 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
 
     let [quota, used, staged, keys, directories] =
         target.metrics(["quota_bytes", "used_bytes", "staged_bytes", "keys", "directories"])?;
-    // A pool in a tenant that never evicts counts with its whole length. An older daemon does not report that.
+    // In a tenant that never evicts, an open pool file counts with its whole length. An older daemon lacks this metric.
     let staged = staged + target.metrics(["granted_bytes"]).map_or(0, |[granted]| granted);
     let own_quota = status.quota_bytes;
     let own_used = status.used_bytes.unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Measures one engine at one size. In each round, first one side and then the other puts new values, gets them and deletes them.
+//! Measures one engine at one value size. In each round, the mount and the plain filesystem each put, get and delete.
 //!
 //! The time of the puts includes a sync. The gets read from the disk, not from the page cache.
 //!
@@ -16,11 +16,11 @@ use super::room;
 use super::scratch::{self, Scratch, Side};
 use crate::error::Result;
 
-/// The sizes of the manual's tables, smallest first.
+/// The value sizes that are measured, smallest first. They are those of the manual's tables.
 pub(super) const VALUE_BYTES: [usize; 3] = [128 << 10, 2 << 20, 8 << 20];
 /// The engines' own backends read a prompt on one thread. This many stand for many prompts at once, or for a backend that reads in parallel.
 const PARALLEL_GETS: usize = 16;
-/// The first round has one value for each of those threads.
+/// The number of values in the first round, one for each thread of the parallel gets.
 const FEWEST_VALUES: usize = PARALLEL_GETS;
 const MOST_ROUND_BYTES: usize = 1 << 30;
 /// Rounds are sized so that about this many fit into the time.
@@ -31,7 +31,7 @@ pub(super) struct Engine {
     pub(super) name: &'static str,
     style: Style,
     put_threads: usize,
-    /// The key for the 64 digits of a block's hash.
+    /// Makes the engine's key from the 64 hex digits of a block's hash.
     key: fn(&str) -> String,
 }
 
@@ -54,7 +54,7 @@ pub(super) fn engines(has_direct_io: bool) -> [Engine; 2] {
     ]
 }
 
-/// The sums of one operation over the rounds. Both sides move the same number of values.
+/// The totals of one operation over all rounds. The mount and the plain filesystem move the same number of values.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Row {
     pub(super) engine: &'static str,

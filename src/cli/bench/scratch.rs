@@ -1,6 +1,6 @@
 //! The benchmark's two directories: one on the mount, and one of the same name in the store's own directory.
 //!
-//! The one in the store is made first and deleted last, so it tells a later run what a killed one has left.
+//! The directory in the store is made first and deleted last, so it tells a later run what a killed run has left.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -19,7 +19,7 @@ use crate::key::{Digest, RecordKind, Tenant};
 
 const PREFIX: &str = "fencefs-bench-";
 
-/// Where a load runs.
+/// Where a load runs: on the fencefs mount, or directly on the filesystem that holds the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Mount,
@@ -62,7 +62,7 @@ impl<'a> Scratch<'a> {
         }
         let status = self.target.status()?;
         let (entry, top) = match status.tenants.as_slice() {
-            // The status of a view or of a tenant's directory. That of the root has `default` and the benchmark's tenant.
+            // Only a view or a tenant's directory lists a single tenant. The root lists `default` and our own tenant.
             [only] => (Some(only), self.target.directory.clone()),
             all => (all.iter().find(|tenant| tenant.name == self.name), self.directory(side)),
         };
@@ -76,7 +76,7 @@ impl<'a> Scratch<'a> {
             if status.passthrough != Some(true) {
                 drop_pages(path)?;
             }
-            // Advice on a file of the mount does not reach its record.
+            // fadvise on a file of the mount does not reach its record's page cache, so drop those pages directly.
             let key = path.strip_prefix(&top).unwrap_or(path).as_os_str().as_bytes();
             let record = shards.canonical_path(&tenant, epoch, Digest::of(&tenant, key, RecordKind::File));
             drop_pages(&self.target.store.join(record))?;
@@ -97,7 +97,7 @@ pub(super) fn delete_all(target: &Target) -> Result<()> {
         if name.strip_prefix(PREFIX).is_none_or(|id| Uuid::try_parse(id).is_err()) {
             continue;
         }
-        // If the mount has gone, the name must stay for the next run.
+        // Fail if the mount has gone: the directory in the store must then stay, so that the next run can clean up.
         target.status()?;
         if !delete(&target.directory.join(name))? {
             // A killed run may have been given another directory of the mount.

@@ -41,7 +41,7 @@ pub(super) fn parse_user(text: &str) -> Result<User> {
     Ok(User { uid, gid: groups.first().copied().unwrap_or(uid), groups })
 }
 
-/// Without `given`, checks the caller. At the root of a mount, one writable tenant is enough.
+/// Checks where the user `given`, or else the caller, can write. At the root of a mount, one writable tenant is enough.
 pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
     let caller = caller();
     let user = given.unwrap_or(&caller);
@@ -72,7 +72,7 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
     found
 }
 
-/// Says if paths cost requests that root does not need. That is no warning, since an engine in a container does not pay them.
+/// Notes if each path costs ordinary users a request for the root's ACL. It is no warning, as containers are spared.
 fn slow_paths(live: &Live) -> Option<Finding> {
     let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
     let (_, rights) = ask(vec![top], &caller()).ok()?.pop()?;
@@ -160,7 +160,7 @@ fn writers(live: &Live, user: &User, is_given: bool, dirs: Vec<(PathBuf, Rights)
     found
 }
 
-/// Checks a Kubernetes volume that is closed to the user again, with the volume's group. A pod has that as its `fsGroup`.
+/// Rechecks each Kubernetes volume that the user cannot write, adding the volume's group, which pods get as `fsGroup`.
 fn with_fs_groups(mut all: Vec<(PathBuf, Rights)>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
     for (dir, rights) in &mut all {
         if !rights.can_write && is_volume(dir) && rights.mode & libc::S_ISGID != 0 {

@@ -10,7 +10,7 @@ const STARTERS: [&str; 2] = ["docker.service", "podman-restart.service"];
 /// Warns of each such service that is enabled and does not wait for the unit of `daemon`. Without systemd there is no finding.
 pub(super) fn order(daemon: u32) -> Vec<Finding> {
     let cgroups = std::fs::read_to_string(format!("/proc/{daemon}/cgroup")).unwrap_or_default();
-    // A daemon that was started by hand has no unit, and one in a container is started by that service.
+    // A daemon that was started by hand has no unit. Nor has one in a container, which Docker or podman itself starts.
     let is_unit = |group: &&str| group.ends_with(".mount") || group.ends_with(".service");
     let Some(unit) = cgroups.lines().filter_map(|line| line.rsplit('/').next()).find(is_unit) else {
         return Vec::new();

@@ -11,9 +11,9 @@ use crate::os::memory;
 use crate::os::mountinfo::{self, MountEntry};
 use crate::printable::shell_word;
 
-/// The daemon's memory for a key of 64 digits, with the ghosts of evicted keys.
+/// The daemon's memory in bytes for a key of 64 digits, including the eviction policy's history of evicted keys.
 const MEMORY_PER_KEY: u64 = 300;
-/// The size of a value, until the store has [`SAMPLE_KEYS`] keys to tell.
+/// The assumed size of a value, until the store has [`SAMPLE_KEYS`] keys from which to take the mean.
 const USUAL_VALUE_BYTES: u64 = 2 << 20;
 const SAMPLE_KEYS: u64 = 100;
 
@@ -99,7 +99,7 @@ pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
             "run this as root, where the daemon runs",
         );
     };
-    // A start needs the last quarter.
+    // The keys may take three quarters of the memory limit, since a daemon's start needs the rest.
     let keys = keys_when_full(live);
     let keys_that_fit = limit.bytes / 4 * 3 / MEMORY_PER_KEY;
     let message = format!(

@@ -13,7 +13,7 @@ use crate::store::StandInCause;
 use crate::store::refused_loans::LoanRefusal;
 use crate::store::status::OPENING;
 
-/// More misses than people cause by hand.
+/// A tenant with this many misses is taken to be in use by an engine, since a person causes fewer by hand.
 const ENGINE_MISSES: u64 = 20;
 const ADD_PRESET: &str =
     "add --preset engines to the present options, remove those that cancel it, and reload";
@@ -42,7 +42,7 @@ pub(super) fn kernel(live: &Live) -> Finding {
     }
 }
 
-/// Only the client library borrows descriptors, so a mount that cannot lend is no problem.
+/// Checks the lending of records. Only the client library borrows them, so a mount that cannot lend is no problem.
 pub(super) fn lending(live: &Live) -> Vec<Finding> {
     let Some(serving) = &live.status.serving else { return Vec::new() };
     let mut found = Vec::new();
@@ -131,7 +131,7 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
         };
         found.push(problem(format!("the coordinator takes no removals: {error}"), cure));
     }
-    // The check of the tenants reports a misfit.
+    // Skip a last error which says that a tenant's declared limits do not fit, since the check of the tenants reports that.
     let is_misfit = || live.tenants().iter().any(|(_, tenant)| tenant.misfit == status.last_error);
     if let Some(error) = status.last_error.as_deref().filter(|_| !is_misfit()) {
         let ago = since(status.last_error_ms.unwrap_or(0), now_ms());

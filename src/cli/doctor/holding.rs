@@ -10,14 +10,14 @@ use crate::cli::shared::patience::Task;
 use crate::cli::shared::{holders, patience};
 use crate::os::mountinfo::MountEntry;
 
-/// The kernel answers for a dead mount at once.
+/// How long to wait when probing whether a mount is dead. The kernel answers for a dead mount at once.
 const DEAD_WAIT: Duration = Duration::from_secs(2);
 
-/// Without a `mount` at `place` its store is unknown, so every mount that only containers still have is reported.
+/// Reports who uses `mount`. Without one the store is unknown, so it reports all mounts that only containers still have.
 pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEntry>) -> Vec<Finding> {
     let foreign =
         mount.map_or_else(|| only_in_containers(mounts, place), |it| containers::volumes(mounts, it));
-    // The bind mounts of this namespace die as a container's do.
+    // Check this namespace's bind mounts too, since they can be left dead just as a container's volume can.
     let is_other = |m: &&MountEntry| mount.is_some_and(|it| m.is_of(&it.source) && m.id != it.id);
     let here: Vec<&MountEntry> = mounts.iter().filter(is_other).collect();
     let mut known = HashMap::new();

@@ -31,7 +31,7 @@ impl Live<'_> {
         self.mount.root != Path::new("/") || self.option("--tenant").is_some()
     }
 
-    /// The tenants at or around the named directory, each with its directory.
+    /// Each tenant with its directory. If the user named a path below the mountpoint, only the tenant that has it.
     pub(super) fn tenants(&self) -> Vec<(PathBuf, &TenantEntry)> {
         let top = &self.mount.mountpoint;
         let is_one = self.is_one_tenant();

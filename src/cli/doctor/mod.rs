@@ -1,6 +1,6 @@
 //! `fencefs doctor`: checks a mount and its host, and names the cure for what is wrong.
 //!
-//! Relays make every call on the mount or its drive, so that neither can hang the command.
+//! Helper processes (`fencefs relay`) make every call on the mount or its drive, so that neither can hang the command.
 
 mod access;
 mod boot;
@@ -181,7 +181,7 @@ fn can_mount() -> Finding {
     }
 }
 
-/// The status, and the JSON that the daemon sent.
+/// Reads the mount's status, and returns it both parsed and as the JSON that the daemon sent.
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let at = mount.mountpoint.display();
     let store = mount.source.display();

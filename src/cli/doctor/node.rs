@@ -8,7 +8,7 @@ use crate::os::mountinfo::{self, MountEntry};
 pub(super) struct Node {
     /// The device of the machine's root disk.
     pub(super) root_device: Option<(u32, u32)>,
-    /// Whether this process has a root of its own. Every volume is then a mount, with or without a drive behind it.
+    /// Whether this process has another root than the machine. Each volume is then a mount, even without a drive.
     pub(super) is_outside: bool,
 }
 

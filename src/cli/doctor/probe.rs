@@ -50,7 +50,7 @@ pub(super) struct Rights {
     pub(super) can_write: bool,
     /// Whether the directories above admit the user. A container's volume bypasses them.
     pub(super) can_reach: bool,
-    /// A directory in it that the user cannot write.
+    /// The name of a subdirectory that the user cannot write, if one was found.
     pub(super) closed_child: Option<String>,
     pub(super) owner: (u32, u32),
     pub(super) mode: u32,
@@ -85,7 +85,7 @@ pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
             fs_group: None,
         }))
     };
-    // The IDs change for that thread alone.
+    // Use a thread of its own, since the user and group IDs change only for the calling thread.
     std::thread::scope(|scope| scope.spawn(as_user).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

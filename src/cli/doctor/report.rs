@@ -33,12 +33,12 @@ pub(super) fn ok(message: impl Into<String>) -> Finding {
     Finding { level: "ok", message: message.into(), cure: None, cure_in_pod: None }
 }
 
-/// Something that costs speed, may be intended, or could not be checked.
+/// Makes a finding about something that costs speed, may be intended, or could not be checked.
 pub(super) fn warning(message: impl Into<String>, cure: impl Into<String>) -> Finding {
     Finding { level: WARNING, cure: Some(cure.into()), ..ok(message) }
 }
 
-/// Something that fails engines now, or will.
+/// Makes a finding about something that makes engines fail, now or later.
 pub(super) fn problem(message: impl Into<String>, cure: impl Into<String>) -> Finding {
     Finding { level: PROBLEM, ..warning(message, cure) }
 }

@@ -50,11 +50,11 @@ pub(super) fn file(live: &Live, daemon: u32, private: &[(PathBuf, &str)]) -> Vec
     [declares].into_iter().chain(differing).chain(undeclared(live, private, &file.tenants)).collect()
 }
 
-/// Warns of the private tenants whose mode is not declared, since a stand-in knows only the file after a boot.
+/// Warns of private tenants whose mode the tenants file does not declare. After a boot, a stand-in knows only that file.
 fn undeclared(live: &Live, private: &[(PathBuf, &str)], declarations: &[Declaration]) -> Option<Finding> {
     let with_mode = declarations.iter().filter(|it| it.settings.mode.is_some());
     let declared: HashSet<_> = with_mode.map(|it| it.tenant.as_str()).collect();
-    // The volume driver makes its tenants again.
+    // Kubernetes volumes need no declaration, since the volume driver makes their tenants again.
     let missing = private.iter().filter(|(dir, name)| !declared.contains(name) && !is_volume(dir));
     let names: Vec<_> = missing.map(|(_, name)| (*name).to_owned()).collect();
     let may_lack_drive = live.requires_drive() && live.option("--serve-without-drive").is_some();

@@ -307,7 +307,7 @@ pub(in crate::cli) struct QuotaArgs {
 }
 
 impl QuotaArgs {
-    /// The quota of the store at `store`; values may be right alone and wrong together.
+    /// The quota for the store at `store`. Fails if the options conflict, such as a low watermark above the high one.
     pub(in crate::cli) fn quota(&self, store: &Path) -> Result<Quota> {
         self.quota_on(|| disk_bytes(store))
     }
@@ -360,7 +360,7 @@ const SHORT_HELP: [(&str, &str); 8] = [
     ("reload", "Replace the options of a running mount"),
 ];
 
-/// Leaves an argument's full text to `--help`.
+/// Gives an argument its summary from [`SHORT_HELP`] for `-h`, or hides it there. `--help` keeps the full text.
 fn shorten_help(arg: Arg) -> Arg {
     match (SHORT_HELP.iter().find(|(id, _)| arg.get_id() == id), arg.get_help().cloned()) {
         (Some((_, summary)), Some(full)) => arg.help(summary).long_help(full),
@@ -395,7 +395,7 @@ const LEVELS: [(&str, LevelFilter); 4] = [
 ];
 
 impl MountArgs {
-    /// Gives the options that the kernel interprets, found in `-o`.
+    /// Stores the options of `-o` that the kernel interprets. `--read-only` adds `ro` to them.
     pub(in crate::cli) fn set_kernel_options(&mut self, kernel_options: Vec<String>, remount: bool) {
         (self.kernel_options, self.remount) = (kernel_options, remount);
         if self.read_only && !self.kernel_options.iter().any(|option| option == "ro") {
@@ -403,17 +403,17 @@ impl MountArgs {
         }
     }
 
-    /// Refuses values that are right alone and wrong together.
+    /// Refuses combinations of options that are each valid alone, such as `--take-over` without `--supervise`.
     pub(in crate::cli) fn check(&self) -> Result<()> {
         if self.store.as_os_str().as_encoded_bytes().starts_with("\u{feff}".as_bytes()) {
             let sentence = "the store's path begins with a byte-order mark; save fstab, or the script, as UTF-8 without one";
             return Err(Error::new(Kind::Invalid, sentence));
         }
-        // Not by the parser: a part of this may be in `-o`, and the rest not.
+        // clap cannot check this dependency, since one of the options may be given in `-o` and the other outside it.
         if self.attach_legacy.is_empty() && (self.legacy_fsdir.is_some() || !self.map_tenant.is_empty()) {
             return Err(Error::new(Kind::Invalid, "--legacy-fsdir and --map-tenant need --attach-legacy"));
         }
-        // A daemon's arguments lack --supervise, and may have the other two in `-o`.
+        // A daemon's arguments lack --supervise, yet may have --take-over or --watchdog in `-o`.
         let is_unsupervised = !self.supervise && !self.ready_pipe && !self.reload;
         if is_unsupervised && (self.take_over || self.watchdog().is_some()) {
             return Err(Error::new(Kind::Invalid, "--take-over and --watchdog need --supervise"));
@@ -460,7 +460,7 @@ impl MountArgs {
         self.handed.as_ref().or(self.interim.as_ref())
     }
 
-    /// What decides between the store and a stand-in.
+    /// The facts from these options that decide whether the store or a stand-in serves.
     pub(super) fn situation(&self, occasion: Occasion) -> Situation {
         Situation {
             may_lack_drive: self.optional_drive().is_some(),
@@ -475,7 +475,7 @@ impl MountArgs {
         bytes_of(self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA), || self.disk_bytes())
     }
 
-    /// The mountpoint of the drive that must hold the store.
+    /// The mountpoint of the drive on which the store must lie (`--require-drive`), if one is named.
     pub(super) fn drive(&self) -> Option<&Path> {
         self.require_drive.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
@@ -485,7 +485,7 @@ impl MountArgs {
         self.drive().filter(|_| self.serve_without_drive)
     }
 
-    /// The optional drive, with paths that mean the same from everywhere.
+    /// What the check of the drive needs, with absolute paths. `None` unless the mount may serve without its drive.
     pub(super) fn drive_to_check(&self) -> Option<Drive> {
         let given = self.optional_drive()?;
         let path = mountpoint::resolve_new(given).ok().or_else(|| std::path::absolute(given).ok())?;
@@ -493,13 +493,13 @@ impl MountArgs {
         Some(Drive { path, store: std::path::absolute(&self.store).ok()?, min_free_bytes })
     }
 
-    /// Why this process must leave the store's drive alone, if it may and must. The first call checks the drive.
+    /// Why this process must not use the store's drive, or `None` if it may. The first call checks an optional drive.
     pub(super) fn drive_fault(&self) -> Option<&Fault> {
         let unchecked = |cause| Some(Fault { cause, may_hang: true });
         let find = || match (&self.handed, Outage::of_environment()) {
             _ if self.interim.is_some() => unchecked("another daemon is opening the store".to_owned()),
             (Some(_), Some(outage)) => unchecked(outage.cause),
-            // A command also parses the arguments of a running daemon.
+            // Only the daemon itself waits without a limit, not a command that has parsed that daemon's arguments.
             (Some(handed), None) if handed.keeper() == Some(std::os::unix::process::parent_id()) => {
                 self.drive_to_check()?.fault(Duration::MAX)
             }
@@ -508,7 +508,7 @@ impl MountArgs {
         self.drive_fault.get_or_init(find).as_ref()
     }
 
-    /// The size of the store's filesystem. That of the disk below a missing drive says nothing.
+    /// The size of the store's filesystem. For a faulty drive it is a nominal size, since the disk below it is irrelevant.
     fn disk_bytes(&self) -> Result<u64> {
         self.drive_fault().map_or_else(|| disk_bytes(&self.store), |_| Ok(drive::MISSING_BYTES))
     }
@@ -538,7 +538,7 @@ impl MountArgs {
         Ok((settings, sizes))
     }
 
-    /// The bytes of `--min-free`, which must leave something of the disk.
+    /// The bytes of `--min-free`. Fails if they leave no room on the disk.
     fn min_free_bytes(&self) -> Result<u64> {
         let Some(amount) = self.min_free else { return Ok(0) };
         let bytes = bytes_of(amount, || self.disk_bytes())?;
@@ -546,12 +546,12 @@ impl MountArgs {
         Ok(bytes)
     }
 
-    /// Who keeps the removal requests. Reads the file that says more of it, so it is asked for before the daemon changes
-    /// its directory. A `content` that is given takes the place of the file.
+    /// The coordinator that keeps the removal requests. This reads the coordinator's file, so call it before the daemon
+    /// changes its directory. If `content` is set, it is used in place of that file. Otherwise it receives what was read.
     pub(super) fn coordinator(&self, content: &mut Option<coordinator::FileContent>) -> Result<Coordinator> {
         let words = self.coordinator.clone().unwrap_or_default();
         let file = self.coordinator_file.as_deref();
-        // Only the store's daemon may read a pipe, and it also reports a mistake in the file.
+        // An interim daemon must not drain a pipe, and ignores a mistake in the file. Both are left to the store's daemon.
         match self.interim {
             Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
             Some(_) => Ok(coordinator::read_keeping(words, file, content).unwrap_or(Coordinator::Local)),
@@ -575,8 +575,8 @@ impl MountArgs {
         })
     }
 
-    /// The legacy directory, by a path that means the same from everywhere. One that the mount would cover, or that
-    /// would hold it, is refused.
+    /// The settings for `--attach-legacy`, with the directory's canonical path. Fails if the mountpoint and Mooncake's data
+    /// directory lie inside one another.
     pub(in crate::cli) fn attach(&self, mountpoint: &Path) -> Result<Option<AttachLegacy>> {
         let given = self.attach_legacy.last().filter(|_| self.drive_fault().is_none());
         let Some(given) = given else { return Ok(None) };
@@ -596,7 +596,7 @@ impl MountArgs {
         Ok(Some(AttachLegacy { dir, fsdir, tenants }))
     }
 
-    /// The settings of the store, but for the legacy directory, which is asked for with the mountpoint.
+    /// The settings of the store. `attach` is left empty, since [`MountArgs::attach`] needs the mountpoint to find it.
     pub(in crate::cli) fn store_settings(&self) -> Result<StoreSettings> {
         Ok(StoreSettings {
             quota: self.quota.quota_on(|| self.disk_bytes())?,
@@ -611,7 +611,7 @@ impl MountArgs {
         })
     }
 
-    /// The settings of the mount; others may enter by default where `root` mounts.
+    /// The settings of the mount. If `root` makes the mount, other users may access it by default.
     pub(in crate::cli) fn mount_settings(&self, root: bool) -> MountSettings {
         MountSettings {
             tenant: self.tenant.clone(),

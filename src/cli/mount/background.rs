@@ -13,14 +13,14 @@ use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::{ending, installed_program};
 use crate::supervision::place::MountPaths;
 
-/// How long a mount that called itself live may take to answer.
+/// How long the mount may take to answer, after the daemon has reported that it is live.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
-/// How long to wait for the last words of a daemon's stderr.
+/// How long to wait for the end of the daemon's stderr.
 const STDERR_WAIT: Duration = Duration::from_millis(500);
-/// Most bytes kept of a daemon's stderr.
+/// The most bytes of a daemon's stderr that are kept.
 const MAX_STDERR_BYTES: u64 = 1 << 16;
 
-/// Starts the daemon and returns once its mount answers; whatever fails leaves nothing mounted.
+/// Starts the daemon, and returns once its mount answers. After a failure, nothing is left mounted.
 pub(super) fn start(place: &MountPaths, argv: &[std::ffi::OsString]) -> Result<()> {
     let mut command = Command::new(installed_program()?);
     let spawned =
@@ -54,7 +54,7 @@ fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
     let (send, receive) = channel();
     std::thread::spawn(move || {
         let mut kept = Vec::new();
-        // What was read counts, also when the stream ends in an error; nobody may be left to take it.
+        // Ignore errors: the bytes before a read error still count, and the receiver may be gone before the send.
         drop(stream.by_ref().take(MAX_STDERR_BYTES).read_to_end(&mut kept));
         drop(std::io::copy(&mut stream, &mut std::io::sink()));
         drop(send.send(kept));
@@ -65,7 +65,7 @@ fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
 fn died(status: ExitStatus, stderr: &[u8]) -> Error {
     let how = ending(status);
     let text = String::from_utf8_lossy(stderr);
-    // Two lines: the first of a panic says only where.
+    // Keep two lines, since the first line of a panic gives only its location.
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).take(2).collect();
     let words = if lines.is_empty() { "it printed no message".to_owned() } else { lines.join(" ") };
     let sentence =
@@ -73,11 +73,11 @@ fn died(status: ExitStatus, stderr: &[u8]) -> Error {
     Error::new(Kind::Invalid, sentence)
 }
 
-/// Waits until the daemon has answered for its root. The device's number says nothing: a dead mount's is given out again.
+/// Waits until the mount answers a stat of its root. Its device number proves nothing, since the kernel reuses numbers.
 fn answers(place: &MountPaths) -> Result<()> {
     let (send, receive) = channel();
     let mountpoint = place.mountpoint.clone();
-    // In a thread: a daemon that hangs would take this one along.
+    // Stat in a thread, so that a daemon that hangs cannot block this command.
     std::thread::spawn(move || drop(send.send(std::fs::metadata(mountpoint))));
     let at = place.mountpoint.display();
     let is_ours = |m: &MountEntry| m.is_fencefs() && m.mountpoint == place.mountpoint;
@@ -90,7 +90,7 @@ fn answers(place: &MountPaths) -> Result<()> {
     Err(Error::new(kind, format!("the mount at {at} {why}")))
 }
 
-/// Takes away a mount whose daemon is dead or deaf.
+/// Detaches the new mount, whose daemon has died or does not answer.
 fn clean_up(place: &MountPaths) {
     let is_ours = |m: &MountEntry| m.is_of(&place.store) && !place.is_replaced(m);
     if let Some(Err(e)) =

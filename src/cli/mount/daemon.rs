@@ -36,7 +36,7 @@ use crate::supervision::probation::Probation;
 use crate::supervision::setup::Audience;
 use crate::supervision::{guard, supervised};
 
-/// A daemon that has opened what it serves.
+/// A daemon that has opened its store or a stand-in, and is ready to mount it.
 struct Daemon<'a> {
     args: &'a MountArgs,
     reporter: &'a Arc<Reporter>,
@@ -46,7 +46,7 @@ struct Daemon<'a> {
     probation: Probation,
 }
 
-/// What a daemon applies last, so that a start that fails has evicted and forgotten nothing.
+/// The settings that a daemon applies only once it has mounted, so that a failed start has evicted or changed nothing.
 struct Limits {
     sizes: MountSizes,
     tenants: PendingTenants,
@@ -69,22 +69,22 @@ pub(super) fn serve(
     let mut files = FilesInForce::for_start();
     let coordinator = args.coordinator(&mut files.coordinator)?;
     let tenants = PendingTenants::of_daemon(args, start.continues_mount, &mut files.tenants);
-    // A port that is taken is found out before the store is touched, unless an interim daemon may need it first.
+    // Bind the metrics port before the store is touched, to fail early. But an interim daemon may need the port first.
     let metrics = if start.waits_for_turn { None } else { listen(args)? };
     raise_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
     let users = if args.no_lending { Err(is_off()) } else { Users::new() };
     privileges::keep_what_a_daemon_uses(args.connection().is_some());
-    // Modes are the callers' own: the kernel hands their umask along.
+    // Clear our umask, so that only the callers' umask, which the kernel passes along, affects the modes of new files.
     rustix::process::umask(rustix::fs::Mode::empty());
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
 
     let served = start.open(&settings, &coordinator)?;
-    // Not before: a file that was to be read may be one of them.
+    // Close the inherited descriptors only now, since an option may have named one of them as a file to read.
     inherited.close();
     let mut limits = Limits { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
-        // The mount must find the tenants that containers have as volumes.
+        // Apply the tenants file before mounting, since containers have those tenants as volumes.
         limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
         limits.sizes = stand_in::SIZES;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
@@ -117,7 +117,7 @@ impl Daemon<'_> {
         self.served.removals().store()
     }
 
-    /// Tells the status and the log what only this process knows.
+    /// Adds to the status what only this layer knows, such as the options in force. Warns if we run in a PID namespace.
     fn describe(&self, argv: &[OsString]) {
         let removals = self.served.removals();
         removals.report_replaced_stores(&self.place.mountpoint);
@@ -142,11 +142,11 @@ impl Daemon<'_> {
     ) -> Result<()> {
         let metrics = if metrics.is_none() { listen(self.args)? } else { metrics };
         let connection = takeover.as_ref().map(Takeover::connection);
-        // Before the mount: a signal that comes in between must find the handler, or the mount outlives the daemon.
+        // Catch signals before mounting. Otherwise a signal in between would kill the daemon and leave its mount behind.
         let caught =
             signals::catch(connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]))?;
         let mount = self.mount(takeover)?;
-        // Held until the mount is over.
+        // Keep the reply to FUSE_INIT in a memfd until the mount ends, for a supervisor that takes the mount over.
         let _answer = mount.answer().map(|answer| memory::keep(memory::ANSWER, answer)).transpose()?;
         let log = (self.reporter.log_file.as_ref(), logging::uses_syslog());
         let may_stay =
@@ -271,7 +271,7 @@ impl Daemon<'_> {
     }
 }
 
-/// The dead mount that is exchanged for the new one. Only root can do that: for others it goes just before.
+/// The connection of the dead mount that the new one replaces. Only root can do that, so for others it is detached now.
 fn replaced(place: &MountPaths) -> Result<Option<u32>> {
     if place.replaced.is_some() && !is_root() {
         let dead = mountinfo::at(&place.mountpoint)?.filter(|m| place.replaced == Some(m.device.1));
@@ -281,7 +281,7 @@ fn replaced(place: &MountPaths) -> Result<Option<u32>> {
     Ok(place.replaced)
 }
 
-/// Every open key costs a descriptor: take all that the hard limit allows.
+/// Raises the limit of open files to the hard limit, since every open key costs a descriptor.
 fn raise_file_limit() {
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

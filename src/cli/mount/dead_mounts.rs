@@ -10,7 +10,7 @@ use crate::control::removals::DeadMounts;
 use crate::os::mountinfo;
 use crate::supervision::place::MountPaths;
 
-/// How long a count is used. Counting reads a file for each process of the host.
+/// How long a count is cached, since counting reads a file for each process of the host.
 const COUNT_LASTS: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ impl Counter {
         Counter { place, last: Mutex::default() }
     }
 
-    /// `None` while the mount is not in its place.
+    /// Counts the mount namespaces with a dead mount of the store. `None` while the live mount is not attached.
     fn count(&self) -> Option<u64> {
         let mounts = mountinfo::read().ok()?;
         let live =

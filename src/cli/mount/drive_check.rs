@@ -1,5 +1,5 @@
-//! Checks whether a drive can serve. A process of its own does that, since a thread that a hung drive holds keeps its
-//! process from ending.
+//! Checks whether a drive can serve. A separate process does that, since a thread that is stuck on a hung drive would keep
+//! its own process from exiting.
 
 use std::io::Read;
 use std::os::unix::process::CommandExt;
@@ -38,12 +38,12 @@ pub(in crate::cli) struct Drive {
 #[derive(Debug, Clone)]
 pub(super) struct Fault {
     pub(super) cause: String,
-    /// Whoever touches the drive may hang too.
+    /// Whether a call that touches the drive may hang.
     pub(super) may_hang: bool,
 }
 
 impl Drive {
-    /// `fencefs check-drive`.
+    /// Runs `fencefs check-drive`, which prints why the drive cannot serve, or nothing if it can.
     pub(in crate::cli) fn print_fault(&self) -> Result<()> {
         self.check_here().or_else(|e| print(e.to_string()))
     }
@@ -75,12 +75,12 @@ impl Drive {
         check.cause().map(|cause| Fault { cause, may_hang: false })
     }
 
-    /// The cause for a drive that hangs.
+    /// The message that says that this drive hangs.
     pub(super) fn hangs(&self) -> String {
         format!("the drive {} hangs (the kernel's log may say why)", self.path.display())
     }
 
-    /// The filesystem that is mounted there now.
+    /// The mount that is at the drive's path now, if there is one.
     pub(super) fn mount(&self) -> Option<MountEntry> {
         mountinfo::at(&self.path).ok()?
     }
@@ -104,7 +104,7 @@ pub(super) fn require_room(min_free_bytes: u64, disk_bytes: u64) -> Result<()> {
     Err(Error::new(Kind::Invalid, why))
 }
 
-/// A check that is under way.
+/// A running `fencefs check-drive` process. Dropping it kills the process.
 pub(super) struct Check {
     child: Child,
     process: Option<OtherProcess>,
@@ -125,7 +125,7 @@ impl Check {
         self.process.as_ref().is_none_or(|process| process.has_ended(wait))
     }
 
-    /// What a check that has ended has found.
+    /// The fault that the finished check has printed, or `None` if the drive works.
     pub(super) fn cause(mut self) -> Option<String> {
         let mut cause = String::new();
         self.child.stdout.take()?.read_to_string(&mut cause).ok()?;
@@ -140,7 +140,7 @@ impl Drop for Check {
     }
 }
 
-/// Tells a drive that hangs from one that is only busy.
+/// Measures how long a drive has completed no write, to tell a hung drive from one that is only busy.
 pub(super) struct HangClock {
     devices: BlockDevices,
     writes: Option<u64>,
@@ -155,9 +155,9 @@ impl HangClock {
         HangClock { devices, writes, looked_at: Instant::now(), silence: Duration::ZERO }
     }
 
-    /// Whether the drive has completed no write for the limit. Call it at least every two seconds.
+    /// Whether the drive has completed no write for so long that it counts as hung. Call it at least every two seconds.
     pub(super) fn has_run_out(&mut self) -> bool {
-        // A longer gap means that this process was frozen.
+        // Count at most two seconds, since a longer gap means that this process was frozen.
         self.silence += self.looked_at.elapsed().min(Duration::from_secs(2));
         self.looked_at = Instant::now();
         let writes = self.devices.completed_writes();

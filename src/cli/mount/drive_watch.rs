@@ -32,9 +32,9 @@ const THREAD: &str = "fencefs-drive";
 const TICK: Duration = Duration::from_secs(1);
 /// The time between two checks of a drive that does not serve.
 const CHECK_PAUSE: Duration = Duration::from_secs(2);
-/// A drive that serves gets a test write at every so many ticks.
+/// The number of ticks between two test writes to a drive that serves.
 const TICKS_FOR_A_WRITE: u64 = 5;
-/// How long a failed disk may take to recover. Releasing it costs a scan.
+/// How long a failed disk gets to recover before it is released. Releasing it costs a scan of the store later.
 const FAILURE_MS: u64 = 3000;
 
 /// The daemon's store, once it is open.
@@ -84,12 +84,12 @@ fn open_store(watched: &WatchedStore) -> Option<Arc<Store>> {
     watched.get()?.upgrade()
 }
 
-/// Why the drive cannot serve. A failure while the store is being opened ends the opening by itself.
+/// Returns why the drive cannot serve, if so. Until the store is open, a failure is left to make the opening itself fail.
 fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, writes: bool) -> Option<String> {
     if writes && drive.mount().zip(device).is_some_and(|(mount, first)| mount.device != first) {
         return Some(format!("another drive was mounted at {}", drive.path.display()));
     }
-    // An open store has its own prober. Either wait lasts for as long as the drive hangs.
+    // An open store probes its disk itself, so wait for that probe. Either call blocks for as long as the drive hangs.
     if writes && !store.is_some_and(|store| store.disk_check().await_probe()) {
         drop(StoreRoot::probe_disk(&drive.store));
     }
@@ -102,8 +102,8 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
 
-/// Makes way for a new daemon once the drive works, and tells `stand_in` and the supervisor why it does not. The
-/// drive is tried only after `pause`, unless somebody has unmounted or replaced it.
+/// Starts a thread that hands the mount to a new daemon once the drive works. Until then it reports the fault to `stand_in`
+/// and the supervisor. The store is tried only after `pause`, unless somebody has unmounted or replaced the drive.
 pub(super) fn await_return(
     drive: Drive,
     pause: Duration,
@@ -148,7 +148,7 @@ pub(super) fn await_return(
     })
 }
 
-/// Waits for one check, since each further one would hang too. It gives up only if the drive is unmounted or replaced.
+/// Runs one check and returns the fault. It waits out a hang until the drive is unmounted, as more checks would hang too.
 fn check_patiently(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
     let mount_id = || drive.mount().map(|mount| mount.id);
     let checked_mount = mount_id();

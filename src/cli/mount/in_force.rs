@@ -1,6 +1,6 @@
 //! Keeps the content of the tenants file and of the coordinator's file in the supervisor's memory.
 //!
-//! A daemon that nobody asked for starts from there, so it applies no pending edit and is not stopped by a mistake.
+//! A daemon that replaces a dead one uses these copies, so it applies no pending edit, and no mistake in a file stops it.
 //! A supervisor up to version 0.7 keeps nothing, and its daemons read the files.
 
 use std::os::unix::fs::FileExt;
@@ -21,7 +21,7 @@ pub(super) struct FilesInForce {
     pub(super) coordinator: Option<FileContent>,
 }
 
-/// Whether this process replaces a daemon without anybody's request, or tries that out.
+/// Whether this process is a daemon that replaces another without a reload, as after a crash, or is the self-check for one.
 pub(super) fn is_recovery() -> bool {
     launch::flag(APPLIES_TENANTS) == Some(false)
 }
@@ -31,7 +31,7 @@ impl FilesInForce {
     pub(super) fn for_start() -> FilesInForce {
         let file = is_recovery().then(|| supervised::file_of_supervisor(memory::FILES)).flatten();
         let text = file.and_then(|file| os::read_all(&file).ok()).unwrap_or_default();
-        // The rest of a longer text may follow.
+        // Parse only the first JSON value. The file is never truncated, so the tail of a longer, earlier text may follow.
         let first = serde_json::Deserializer::from_slice(&text).into_iter().next();
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
     }

@@ -54,7 +54,7 @@ use outline_file::OutlineFile;
 use reporter::Reporter;
 use underlay::Underlay;
 
-/// Mounts, in this process or in a daemon of its own.
+/// Runs `fencefs mount`. The daemon or supervisor runs in this process, or in a child that is started in the background.
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop> {
     let inherited = Inherited::note();
     kernel::require_supported()?;
@@ -89,7 +89,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
             }
         };
     }
-    // Only the command refuses these: a daemon that restarts must keep its mount.
+    // Only the mount command makes the checks below, since a daemon that restarts must not lose its mount over them.
     let required = args.drive().filter(|_| !args.serve_without_drive);
     required.map_or(Ok(()), drive::refuse_bind_mount).map_err(cannot_mount)?;
     let Ok(tenants) = tenants::read_for_command(args).inspect_err(|e| complain(&e.to_string())) else {
@@ -175,7 +175,7 @@ fn try_out(args: &MountArgs) -> Result<()> {
     }
 }
 
-/// Whether the next daemon needs no store that works. Refuses to put a stand-in in the place of a store that does.
+/// Whether the next daemon may serve a stand-in if the store does not open. Fails if the drive is faulty and it may not.
 fn needs_no_store(args: &MountArgs) -> Result<bool> {
     let occasion = Occasion::of_reload(stand_in::of_supervisor().is_some());
     let has_outline = || OutlineFile::of_supervisor().is_some_and(|file| !file.read().is_empty());
@@ -183,7 +183,7 @@ fn needs_no_store(args: &MountArgs) -> Result<bool> {
     let lacks_tenants = fault.is_some() && args.tenants.is_none() && !has_outline();
     let obstacle = match fault {
         Some(fault) if fault.may_hang || StoreRoot::probe_disk(&args.store).is_err() => Obstacle::Drive,
-        // The drive may be a new one.
+        // No store is there, perhaps because the drive is a new one.
         None if !mountpoint::is_store(&args.store) => Obstacle::Drive,
         // The store's disk works, so whatever keeps the next daemon from it lies in the options.
         _ => Obstacle::Refused,
@@ -194,7 +194,6 @@ fn needs_no_store(args: &MountArgs) -> Result<bool> {
     }
 }
 
-/// Runs the supervisor in this process.
 fn supervise(args: &MountArgs, argv: &[OsString], reporter: &Reporter, inherited: Inherited) -> Result<()> {
     let (place, running) = find_place(args)?;
     let setup = Setup {
@@ -211,7 +210,7 @@ fn supervise(args: &MountArgs, argv: &[OsString], reporter: &Reporter, inherited
     supervisor::run(setup, argv, running)
 }
 
-/// Checks the place of the mount, and finds the daemon from which a supervisor must take it over.
+/// Checks the store's path and the mountpoint. With `--supervise`, also finds a daemon whose mount must be taken over.
 fn find_place(args: &MountArgs) -> Result<(MountPaths, Option<RunningDaemon>)> {
     match args.supervise.then(|| args.running_daemon()).transpose()?.flatten() {
         Some(running) => Ok((running.place.clone(), Some(running))),
@@ -219,7 +218,7 @@ fn find_place(args: &MountArgs) -> Result<(MountPaths, Option<RunningDaemon>)> {
     }
 }
 
-/// Refuses early what would fail late, with what to do about it.
+/// Checks that this process can make a FUSE mount, so that it fails early and with advice.
 fn check_fuse(args: &MountArgs) -> Result<()> {
     if !Path::new(DEVICE).exists() {
         let cure = format!("load the module: modprobe fuse; for a container: {CONTAINER_OPTIONS}");

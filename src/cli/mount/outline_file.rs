@@ -21,29 +21,29 @@ const THREAD: &str = "fencefs-outline";
 const LEAST_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is at least this many times as long as the update, up to [`LONGEST_PAUSE`].
 const PAUSE_FACTOR: u32 = 500;
-/// The same while removals follow each other.
+/// Like [`PAUSE_FACTOR`], for the least pause when removals follow each other and each asks for an update.
 const BUSY_PAUSE_FACTOR: u32 = 10;
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
 const LAST_UPDATE_WAIT: Duration = Duration::from_secs(2);
 
-/// The supervisor's file.
+/// A daemon's handle on the supervisor's memfd that holds the outline.
 pub(super) struct OutlineFile {
     file: File,
-    /// What this process has read or written last.
+    /// The outline that this process has last read from the memfd or written to it.
     last: Mutex<Arc<Outline>>,
-    /// What this process has saved in the store.
+    /// The outline that this process has last saved in the store.
     saved: Mutex<Arc<Outline>>,
 }
 
 impl OutlineFile {
-    /// `None` under a supervisor up to version 0.5.
+    /// Opens the supervisor's outline file. Returns `None` under a supervisor up to version 0.5, which has none.
     pub(super) fn of_supervisor() -> Option<Arc<OutlineFile>> {
         let file = supervised::file_of_supervisor(memory::OUTLINE)?;
         Some(Arc::new(OutlineFile { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
-    /// The outline is empty if no daemon has written a whole one.
+    /// Reads the outline. It is empty if no daemon has written a complete one.
     pub(super) fn read(&self) -> Arc<Outline> {
         let outline = Arc::new(Outline::parse(&os::read_all(&self.file).unwrap_or_default()));
         *self.last.lock() = Arc::clone(&outline);

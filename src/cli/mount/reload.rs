@@ -20,7 +20,7 @@ use crate::store::tenants::declared::TenantSettings;
 use crate::supervision::reload;
 use crate::supervision::running_daemon::RunningDaemon;
 
-/// Returns once the mount is served with `args`, whose spelled form is `argv`, and prints the changes. After an error the old options hold.
+/// Reloads the mount with `args`, spelled out in `argv`, and prints the changes. After an error the old options stay.
 pub(super) fn run(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) -> Result<()> {
     let at = args.mountpoint.display();
     let changes = reload(args, argv, tenants).map_err(|e| e.context(format!("cannot reload {at}")))?;
@@ -54,12 +54,12 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let mut argv = argv.to_vec();
     let mut underlay = Underlay::default();
     if was_sealed {
-        // No reload takes a seal away.
+        // A reload never unseals the mountpoint.
         argv.push(spelled::SEALED.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
     }
     let mut changes = changes::of_options(&options[0], &options[1]);
-    // What a store without its drive has stored cannot be read from here.
+    // Without the drive, the tenants' stored settings cannot be read, so their changes are not reported.
     let has_drive = args.drive_fault().is_none() && status.missing_drive.is_none();
     let before =
         tenants.filter(|_| has_drive).map(|file| (file, tenant_changes::stored(file, &daemon.place.store)));
@@ -69,7 +69,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         shrink_warning::warn(status.used_bytes.unwrap_or(0), args.quota_bytes()?);
     }
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
-    // After the warnings, which invite a Ctrl-C.
+    // Prepare the seal only after the warnings, during which the user may press Ctrl-C.
     if args.seal_mountpoint && !was_sealed {
         underlay.prepare(&daemon.place, true);
     }
@@ -78,7 +78,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let is_in_place = tenants.is_some() && changes.is_empty() && reload::in_place(daemon, &argv, tell)?;
     if !is_in_place {
         reload::require_daemons_left(daemon)?;
-        // An error in the search means that the next daemon is still starting.
+        // If the search for the next daemon fails, that daemon is still starting.
         let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
         let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
         match &mailbox {
@@ -106,13 +106,12 @@ fn status_of(daemon: &RunningDaemon) -> Status {
     control_client::status(&daemon.place.mountpoint).unwrap_or_default()
 }
 
-/// The tenants of a status, by their names.
 fn by_name(status: &Status) -> HashMap<&str, &TenantEntry> {
     status.tenants.iter().map(|tenant| (tenant.name.as_str(), tenant)).collect()
 }
 
-/// Says why tenants still differ from the file. It fails if the whole file was refused, which a daemon under a supervisor of
-/// version 0.3 survives.
+/// Warns of each tenant whose stored settings still differ from the file, with the reason. Fails if the whole file was
+/// refused, since a daemon under a supervisor of version 0.3 serves on after such a refusal.
 fn warn_of_misfits(
     file: &TenantsFile,
     stored: &[Option<TenantSettings>],
@@ -143,8 +142,8 @@ fn warn_of_misfits(
     Ok(())
 }
 
-/// The options in force, from the daemon's command line, since a view's status omits some. `first_argv` has those of the
-/// supervisor's start, and stands in if the daemon is too new to be understood.
+/// The options in force, read from the daemon's command line, since a view's status omits some. If this version cannot
+/// parse that line, it falls back on `first_argv`, the arguments with which the supervisor was started.
 fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Status) -> Vec<String> {
     let first = spelled::in_force(first_argv, true);
     let Ok((args, argv)) = crate::cli::parse_mount(command_line(daemon.process.pid)) else { return first };
@@ -170,7 +169,7 @@ fn warn_of_evictions(file: &TenantsFile, status: &Status) {
     }
 }
 
-/// The options that need a new daemon. The watchdog that the unit always passes must not prevent an upgrade.
+/// The options in `argv` whose change needs a new daemon, without the unit's watchdog, which must not prevent an upgrade.
 fn options_of(argv: &[OsString]) -> Vec<&OsString> {
     let is_units = |word: &OsString| word == "--watchdog=20s" || word == "--options=watchdog=20s";
     let is_of_start = |word| matches!(table::of_word(word).reload, Reload::Ignored | Reload::ByCommand);

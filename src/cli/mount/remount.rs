@@ -1,4 +1,4 @@
-//! `mount -o remount`: other options of the kernel for a mount that is there. The daemon goes on as it is.
+//! `mount -o remount`: changes the kernel's options of an existing mount. The daemon is not involved.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::cli::shared::mountpoint;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 
-/// Gives the mount at `mountpoint` these options, and the usual ones where they say nothing.
+/// Remounts `mountpoint` with these options. `nodev` always applies, and `nosuid` unless the options have `suid`.
 pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<()> {
     let place = mountpoint::resolve(mountpoint)?;
     let what = format!("cannot remount {}", place.display());

@@ -24,7 +24,7 @@ use crate::supervision::setup::Audience;
 /// Reports for one daemon or supervisor, from any of its threads.
 pub(super) struct Reporter {
     store: PathBuf,
-    /// A stand-in serves, so the progress is not the store's, and its drive may hang.
+    /// Set while a stand-in serves. No progress is then written to the store's lock file, whose drive may hang.
     leaves_store_alone: AtomicBool,
     /// The pipe to the process that started this one, which passes the reports on.
     pub(super) parent: Option<Arc<Ready>>,
@@ -32,21 +32,21 @@ pub(super) struct Reporter {
     pub(super) log_file: Option<File>,
     log_path: Option<PathBuf>,
     pub(super) service: Arc<Service>,
-    /// The service manager hears only from a supervisor, or from a daemon in the foreground.
+    /// Whether this process notifies the service manager. Only a supervisor does, or a daemon in the foreground.
     is_main_process: bool,
     shown: Mutex<Option<Progress>>,
     underlay: Mutex<Underlay>,
 }
 
 impl Reporter {
-    /// Also starts the log.
+    /// Makes the reporter, and starts this process's logging.
     pub(super) fn new(
         args: &MountArgs,
         parent: Option<Arc<Ready>>,
         underlay: Underlay,
     ) -> Result<Arc<Reporter>> {
         Ok(Arc::new(Reporter {
-            // The daemon changes its directory.
+            // Make the path absolute now, since the daemon changes its directory later.
             store: std::path::absolute(&args.store).unwrap_or_else(|_| args.store.clone()),
             leaves_store_alone: AtomicBool::new(false),
             is_main_process: parent.is_none() || args.supervise,
@@ -71,7 +71,7 @@ impl Reporter {
         self.leaves_store_alone.store(true, Ordering::Relaxed);
     }
 
-    /// Runs `work`, and reports its long steps to everybody.
+    /// Runs `work`, and reports the progress of its long steps, also through the store's lock file.
     pub(super) fn during<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         let reporter = Arc::clone(self);
         let mut note = ProgressNote::new(&self.store);

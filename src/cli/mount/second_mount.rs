@@ -21,7 +21,7 @@ pub(super) fn refuse_claimed(place: &MountPaths) -> Result<()> {
     }
 }
 
-/// Also fails if the store is locked and one of its mounts answers. Such a mount may have no supervisor that claims it.
+/// Like [`refuse_claimed`], but also fails if the store is locked and has a live mount, which may be unsupervised.
 pub(super) fn refuse(place: &MountPaths) -> Result<()> {
     if lock_file::is_free(&place.store)? == Some(false) {
         let answers =

@@ -16,7 +16,7 @@ use crate::ledger::{EtcdLedger, Ledger};
 use crate::store::{MissingDrive, MountSizes, Outline, StandInCause, Store, StoreRoot};
 use crate::sync::spawn;
 
-/// The sizes of a stand-in. Its tmpfs is what limits it.
+/// The nominal quota of a stand-in, which is never reached. Its tmpfs is the real limit.
 pub(super) const SIZES: MountSizes = MountSizes {
     size: DiskAmount::Bytes(MISSING_BYTES),
     kept_quota: None,
@@ -28,12 +28,11 @@ const LOST: &str = "the directories and files that were made in the stand-in are
 /// How long the last daemon may take to close the stand-in.
 const CLOSING_WAIT: Duration = Duration::from_secs(3);
 
-/// An open stand-in.
 pub(super) struct StandIn {
     pub(super) removals: Arc<Removals>,
-    /// The store until it is closed. The lock is held during a fleet's removal, which no other daemon could finish.
+    /// The stand-in's store, until it is closed. Locked during a fleet's removal, which no other daemon could finish.
     open_store: Arc<Mutex<Weak<Store>>>,
-    /// The supervisor looks for this descriptor, and the store's path leads through it.
+    /// Kept open, since the supervisor looks for this descriptor, and the store's path leads through it.
     _dir: StandInDir,
 }
 
@@ -43,7 +42,7 @@ pub(super) fn of_supervisor() -> Option<StandInDir> {
 }
 
 impl StandIn {
-    /// Opens the stand-in for a drive that cannot serve. A new one gets the `outline`.
+    /// Opens the stand-in for a drive that cannot serve. A new stand-in gets the tenants and directories of `outline`.
     pub(super) fn for_drive(
         drive: &Path,
         cause: StandInCause,
@@ -100,7 +99,7 @@ impl StandIn {
         Ok((stand_in, outline))
     }
 
-    /// Has the stand-in drop its values at each removal in its fleet. It is no member, so no removal waits for it.
+    /// Starts a thread that applies the fleet's removals to the stand-in. It is no member, so no removal waits for it.
     pub(super) fn follow_fleet(&self, settings: &EtcdSettings) -> Result<()> {
         let ledger = EtcdLedger::new(settings)?;
         let open_store = Arc::clone(&self.open_store);
@@ -133,7 +132,7 @@ impl StandIn {
         self.removals.close()
     }
 
-    /// Also returns whether the stand-in is new. A daemon that is stuck on a drive keeps the earlier one locked.
+    /// Opens the earlier stand-in, or a new one if a stuck daemon keeps that locked. The flag is true for a new one.
     fn open_earlier_or_new(keep_awake: bool) -> Result<(StandIn, bool)> {
         match of_supervisor().map(|dir| StandIn::open(dir, keep_awake)) {
             Some(Ok(earlier)) => return Ok((earlier, false)),
@@ -145,7 +144,7 @@ impl StandIn {
 
     fn open(dir: StandInDir, keep_awake: bool) -> Result<StandIn> {
         let quota = Quota::new(Some(MISSING_BYTES), None, None, None)?;
-        // This durability keeps changes off the event loops, since they may sync the list of superseded keys.
+        // `Fsync` keeps changes off the event loops, since they may block in syncing the list of superseded keys.
         let settings =
             StoreSettings { quota, keep_awake, durability: Durability::Fsync, ..StoreSettings::default() };
         let began = Instant::now();
@@ -165,7 +164,7 @@ impl StandIn {
 /// Gives the real store what programs have made in the stand-in `dir`, which began with `outline`.
 pub(super) fn take_over(store: &Arc<Store>, dir: StandInDir, outline: &Outline) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
-    // Its files are outdated once the store serves, so it must never serve again.
+    // The stand-in's files are outdated once the store serves, so it must never serve again.
     dir.retire()?;
     let stand_in = match StandIn::open(dir, false) {
         Ok(stand_in) => stand_in,

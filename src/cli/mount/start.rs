@@ -25,7 +25,7 @@ use crate::supervision::serving::{Obstacle, Occasion, RETRY_PAUSE, Server, Situa
 use crate::supervision::setup::Audience;
 use crate::supervision::supervised;
 
-/// A daemon that has not opened anything yet.
+/// The state of a daemon's start, from resolving its paths until it has opened the store or a stand-in.
 pub(super) struct Start<'a> {
     args: &'a MountArgs,
     reporter: &'a Arc<Reporter>,
@@ -33,7 +33,7 @@ pub(super) struct Start<'a> {
     /// The supervisor's connection. It is missing for as long as the daemon `waits_for_turn`.
     pub(super) takeover: Option<Takeover>,
     pub(super) waits_for_turn: bool,
-    /// The store has served this mount before. For a drive that has come back, the mount is a new one.
+    /// The store has served this mount before. It is false after the drive has been away, which counts as a new mount.
     pub(super) continues_mount: bool,
     situation: Situation,
     drive: Option<Drive>,
@@ -47,7 +47,7 @@ pub(super) enum Served {
     Store(Arc<Removals>),
     /// The stand-in of an interim daemon.
     Interim(StandIn),
-    /// The stand-in for a drive, and the least time until the drive is tried again.
+    /// The stand-in for a drive that cannot serve, that drive, and the least time until it is tried again.
     WithoutDrive(StandIn, Drive, Duration),
 }
 
@@ -81,7 +81,7 @@ impl<'a> Start<'a> {
         let take = |handed| reporter.during(|| supervised::take_connection(handed, &args.mountpoint));
         let takeover = args.connection().filter(|_| turn.is_none()).cloned().map(take).transpose()?;
         let place = match args.connection() {
-            // A supervisor has checked the place.
+            // The supervisor has already checked and resolved both paths.
             Some(_) => {
                 MountPaths { store: args.store.clone(), mountpoint: args.mountpoint.clone(), replaced: None }
             }
@@ -116,7 +116,7 @@ impl<'a> Start<'a> {
         })
     }
 
-    /// Opens what the daemon is to serve. Afterwards it has its supervisor's connection.
+    /// Opens the store, or a stand-in if the store cannot serve. Afterwards the daemon has its supervisor's connection.
     pub(super) fn open(&mut self, settings: &StoreSettings, coordinator: &Coordinator) -> Result<Served> {
         if self.args.interim.is_some() {
             return self.open_interim(settings.keep_awake);
@@ -182,7 +182,7 @@ impl<'a> Start<'a> {
         let mut tell_all = |phase: &str, count| {
             tell(phase, count);
             if let Some(note) = &mut note {
-                // The details in brackets are in the log.
+                // Leave out the phase's details in brackets. The log has them.
                 note.set(phase.split(" (").next().unwrap_or(phase), count);
             }
         };
@@ -207,7 +207,7 @@ impl<'a> Start<'a> {
         })
     }
 
-    /// Takes the connection, and gives the recovered store what programs have made or used without it.
+    /// Takes the FUSE connection, and carries over to the store what programs have made or used while a stand-in served.
     fn follow_stand_in(&mut self, store: &Arc<Store>) -> Result<()> {
         self.take_turn()?;
         let outline = self.last_outline();
@@ -258,7 +258,7 @@ impl<'a> Start<'a> {
     }
 }
 
-/// Sorts the sentence with which a supervisor, or the check of the drive, keeps this daemon from the store.
+/// Classifies an outage by its message, which comes from the supervisor or from the check of the drive.
 fn cause_of_outage(why: &str) -> StandInCause {
     match why {
         _ if why.starts_with(launch::NO_DAEMON) => StandInCause::Daemon,
@@ -267,7 +267,7 @@ fn cause_of_outage(why: &str) -> StandInCause {
     }
 }
 
-/// Sorts the error of a store that did not open.
+/// Classifies the error with which the store has failed to open.
 fn obstacle_of(error: &Error) -> Obstacle {
     match error.kind() {
         Kind::Locked => Obstacle::Locked,

@@ -1,7 +1,7 @@
 //! The directories that a mount relies on: the one that it covers, and the store's parent.
 //!
-//! Both show when a drive or a mount was absent. Engines make their directories before each put, so while the mount is away they
-//! write into the covered directory, where no quota or removal reaches their values.
+//! Their content shows if a drive or a mount was absent. Engines make their directories before each put, so while the mount
+//! is away they write into the covered directory, where no quota or removal reaches their values.
 
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
@@ -27,10 +27,10 @@ impl Underlay {
     /// Makes the mountpoint and its parents where they are missing.
     pub(super) fn make(&mut self, mountpoint: &Path) -> Result<()> {
         let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
-        // The daemon changes its directory.
+        // Keep absolute paths, since the daemon changes its directory.
         self.made.extend(mountpoint.ancestors().take_while(is_missing).flat_map(std::path::absolute));
         let failed = cannot("make the mountpoint", mountpoint);
-        // A dead mount is not missing.
+        // A dead mount at the mountpoint fails with ENOTCONN, so it does not count as missing.
         if is_missing(&mountpoint) { std::fs::create_dir_all(mountpoint).map_err(failed) } else { Ok(()) }
     }
 

@@ -1,14 +1,14 @@
 //! The ways in which mount(8) calls a filesystem's program, turned into `fencefs mount`.
 //!
-//! An fstab line of type `fuse.fencefs` makes mount.fuse3 run `fencefs STORE MOUNTPOINT -o OPT,OPT`; one of type
-//! `fencefs` makes mount(8) run `mount.fencefs STORE MOUNTPOINT [-sfnv] [-N NAMESPACE] -o OPT,OPT` where such a link exists, as it runs
-//! `mount.fuse.fencefs` for the first type where there is that link.
+//! For an fstab line of type `fuse.fencefs`, mount.fuse3 runs `fencefs STORE MOUNTPOINT -o OPT,OPT`. If the link
+//! `mount.fuse.fencefs` exists, or `mount.fencefs` for the type `fencefs`, mount(8) instead runs that link with `STORE
+//! MOUNTPOINT [-sfnv] [-N NAMESPACE] -o OPT,OPT`.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-/// The command line with its subcommand first. `None` if mount(8) asks to do everything but the mount.
+/// Rewrites the command line so that its subcommand comes first. Returns `None` if mount(8) asks for a fake mount (`-f`).
 pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Option<Vec<OsString>> {
     let program = argv.first().and_then(|a| Path::new(a).file_name());
     if program.is_some_and(|name| name.as_bytes().starts_with(b"mount.")) {
@@ -22,10 +22,10 @@ pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Option<Vec<OsString>
         argv.retain(|a| !is_flag_of_mount(a));
         argv.insert(1, "mount".into());
     } else if argv.len() == 2 && argv[1] == "-v" {
-        // Only alone: before a command it is meant as "verbose", and printing the version instead would pass for success.
+        // Before a command, `-v` is meant as "verbose", and printing the version instead would pass for success.
         argv[1] = "--version".into();
     } else if argv.len() >= 3 && argv[1].as_bytes().contains(&b'/') {
-        // mount.fuse3 adds `dev,suid` where nobody has said anything of them.
+        // Drop `suid`, since mount.fuse3 adds `dev,suid` by itself unless the user has said otherwise.
         for at in (2..argv.len()).filter(|at| argv[at - 1] == "-o").collect::<Vec<_>>() {
             argv[at] = without_suid(&argv[at]);
         }
@@ -34,7 +34,7 @@ pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Option<Vec<OsString>
     Some(argv)
 }
 
-/// A list of options without that one. In a value a comma is escaped.
+/// Removes `suid` from a comma-separated list of options, except after an escaped comma, where it is part of a value.
 fn without_suid(list: &OsString) -> OsString {
     let mut kept: Vec<&[u8]> = Vec::new();
     for option in list.as_bytes().split(|b| *b == b',') {
@@ -78,7 +78,7 @@ mod tests {
     fn what_mount_fuse_adds_is_nobodys_wish() {
         let by_fuse = normalised(&["fencefs", "/s", "/m", "-o", "ro,log-file=/a\\,suid,dev,suid"]);
         assert_eq!(by_fuse, run(&["fencefs", "mount", "/s", "/m", "-o", "ro,log-file=/a\\,suid,dev"]));
-        // Here it was written by a person.
+        // mount(8) adds no `suid` when it runs the helper directly, so here the user has asked for it.
         let asked = normalised(&["/sbin/mount.fuse.fencefs", "/s", "/m", "-o", "rw,suid"]);
         assert_eq!(asked, run(&["/sbin/mount.fuse.fencefs", "mount", "/s", "/m", "-o", "rw,suid"]));
     }

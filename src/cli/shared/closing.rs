@@ -1,4 +1,4 @@
-//! Between the end of a mount and that of its daemon, which closes the store: who wants the store next waits, and hears how it was closed.
+//! Waits for a store's lock. A daemon still has it for a while after its mount has gone, until it has closed the store.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::printable::shell_word;
 /// How long a store may stay locked that is mounted nowhere, if its last daemon reports no progress in closing it.
 const CLOSING_WAIT: Duration = Duration::from_secs(10);
 
-/// Does something with a store, and again while that is locked, yet mounted nowhere. The store is told by its canonical path.
+/// Runs `work`, and repeats it while it finds the store locked but mounted nowhere. `store` must be a canonical path.
 ///
 /// # Errors
-/// [`Kind::Locked`] where it is mounted, or is not closed in time; what `work` says.
+/// [`Kind::Locked`] if the store is mounted, or is not closed in time. Any other error is that of `work`.
 pub(in crate::cli) fn wait<T>(store: &Path, work: impl FnMut() -> Result<T>) -> Result<T> {
     let mut shown = Progress::new();
     wait_telling(store, |_| true, |phase, count| shown.update(phase, count), work)
@@ -46,7 +46,7 @@ pub(in crate::cli) fn wait_telling<T>(
     }
 }
 
-/// Adds to the error of a locked store where that store is mounted.
+/// Extends the error for a locked store by the place where that store is mounted.
 pub(in crate::cli) fn mounted_at(locked: &Error, mount: &MountEntry) -> Error {
     let there = mount.mountpoint.display();
     let word = shell_word(&mount.mountpoint);

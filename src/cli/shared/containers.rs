@@ -12,9 +12,9 @@ use crate::os::other_process;
 /// How a mount relates to the one at a mountpoint of this namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli) enum Relation {
-    /// The kernel unmounts it along with ours, as in a service with `PrivateTmp=`.
+    /// The kernel unmounts this mount along with ours, as in a service with `PrivateTmp=`.
     Propagated,
-    /// It came with a private copy of the whole tree, as `unshare --mount` makes one.
+    /// The mount is part of a private copy of the whole mount tree, such as `unshare --mount` makes.
     Inherited,
     /// A bind mount or a container's volume.
     Volume,
@@ -58,7 +58,7 @@ pub(in crate::cli) fn uncovered(mut mounts: Vec<ForeignMount>) -> Vec<ForeignMou
     mounts
 }
 
-/// A process's mounts, unless an earlier process had them. The first line tells: unlike `ns/mnt`, any user may read it.
+/// A process's mount table, unless one with the same first line was seen. Unlike `ns/mnt`, any user may read that line.
 fn read_new_table(pid: u32, first_lines: &mut HashSet<Vec<u8>>) -> Option<Vec<MountEntry>> {
     let mut file = BufReader::with_capacity(256, File::open(format!("/proc/{pid}/mountinfo")).ok()?);
     let mut text = Vec::new();
@@ -66,7 +66,7 @@ fn read_new_table(pid: u32, first_lines: &mut HashSet<Vec<u8>>) -> Option<Vec<Mo
     (first_lines.insert(text.clone()) && file.read_to_end(&mut text).is_ok()).then(|| mountinfo::parse(&text))
 }
 
-/// An unmount propagates to mounts on the same directory whose parent is a peer or slave of ours (mount_namespaces(7)).
+/// Classifies `mount`. An unmount propagates to mounts on the same directory whose parent is a peer or slave of ours.
 pub(in crate::cli) fn relation(
     own: &[MountEntry],
     place: &Path,
@@ -79,7 +79,7 @@ pub(in crate::cli) fn relation(
     };
     let their_parent = table.iter().find(|parent| parent.id == mount.parent);
     let Some((ours, theirs)) = our_parent.zip(their_parent) else {
-        // A chroot hides the parent.
+        // A parent mount is not listed, as in a chroot, so only the paths can be compared.
         let is_at_same_path = mount.mountpoint.ends_with(place.strip_prefix("/").unwrap_or(place));
         return if is_at_same_path { Relation::Inherited } else { Relation::Volume };
     };
@@ -100,7 +100,7 @@ fn directory(parent: &MountEntry, path: &Path) -> ((u32, u32), PathBuf) {
     (parent.device, parent.root.join(path.strip_prefix(&parent.mountpoint).unwrap_or(path)))
 }
 
-/// `pid 812 (vllm) in container 3f2a9c1b7d4e at /cache, ...`.
+/// Lists mounts for a message, as in `pid 812 (vllm) in container 3f2a9c1b7d4e at /cache, ...`.
 pub(in crate::cli) fn describe(mounts: &[ForeignMount]) -> String {
     holders::abridged(mounts.iter().map(|ForeignMount { pid, mount, .. }| {
         let within = owner(&proc_text(*pid, "cgroup")).unwrap_or_else(|| "another mount namespace".into());

@@ -1,4 +1,4 @@
-//! The control file, from outside: one line out, one JSON object back on the same descriptor.
+//! The client of the control file. It writes one line, and reads one JSON object back from the same descriptor.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,6 @@ use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 use crate::printable::shell_word;
 
-/// An open control file.
 pub(in crate::cli) struct ControlClient {
     relay: Relay,
     mountpoint: PathBuf,
@@ -27,7 +26,7 @@ pub(in crate::cli) struct ControlClient {
 /// A reply of the control file. It dereferences to `T`, which has the members that a command reads.
 #[derive(Debug, Clone)]
 pub(in crate::cli) struct Reply<T> {
-    /// What the daemon sent, also the members that this version does not know.
+    /// The whole reply, including the members that this version does not know.
     object: Value,
     pub(in crate::cli) outcome: Outcome,
     members: T,
@@ -52,12 +51,12 @@ impl<T> std::ops::Deref for Reply<T> {
 }
 
 impl ControlClient {
-    /// Opens the control file of the mount (or of the tenant's directory) at `mountpoint`. That, and each reply, may take `limit`.
+    /// Opens the control file of the mount or tenant's directory at `mountpoint`. The open and each reply may take `limit`.
     pub(in crate::cli) fn open(mountpoint: &Path, limit: Duration) -> Result<Self> {
         Self::open_with(mountpoint, limit, true)
     }
 
-    /// The same. Progress in the store's start or stop renews the limit only if the client `awaits_store`.
+    /// Like [`Self::open`], but progress in opening or closing the store renews the limit only with `awaits_store`.
     pub(in crate::cli) fn open_with(mountpoint: &Path, limit: Duration, awaits_store: bool) -> Result<Self> {
         let mut relay = Relay::start(Task::Control, [mountpoint])?;
         relay.awaits_store = awaits_store;
@@ -65,7 +64,7 @@ impl ControlClient {
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
     }
 
-    /// Sends a command and reads its reply. A command that is refused has a reply too; an error is no reply at all.
+    /// Sends a command and reads its reply. A refusal is returned as a reply too. An error means that no reply came.
     pub(in crate::cli) fn ask<T: DeserializeOwned>(&mut self, line: &str) -> Result<Reply<T>> {
         self.ask_while(line, self.limit, &mut || false)
     }
@@ -97,7 +96,7 @@ impl ControlClient {
 }
 
 #[cfg(any(test, feature = "fuzzing"))]
-/// (fuzzing) Whether a line is a reply; whatever it says, it is shown.
+/// (fuzzing) Returns whether `line` parses as a reply, and runs the code that would display it.
 pub(in crate::cli) fn parses(line: &str) -> bool {
     Reply::<super::removal::RemovalRequest>::parse(line)
         .is_ok_and(|reply| reply.check("do it").is_ok() || !reply.json_line().is_empty())
@@ -123,7 +122,7 @@ impl<T: DeserializeOwned> Reply<T> {
         format!("{}\n", self.object)
     }
 
-    /// The line of the same request, of which the daemon says no more.
+    /// This reply as a JSON line, turned into the failure `why`, for a request whose daemon has stopped answering.
     pub(in crate::cli) fn unanswered(mut self, why: &Error) -> String {
         self.object["ok"] = false.into();
         self.object["error"] = why.errno_name().into();
@@ -132,7 +131,7 @@ impl<T: DeserializeOwned> Reply<T> {
         self.json_line()
     }
 
-    /// With some fields of an earlier reply, where it has none of its own.
+    /// Copies the members `names` from an earlier reply, unless this reply has them.
     pub(in crate::cli) fn with<const N: usize>(mut self, earlier: &Self, names: [&str; N]) -> Result<Self> {
         for name in names {
             if let (None, Some(value)) = (self.object.get(name), earlier.object.get(name)) {
@@ -152,12 +151,12 @@ impl<T: DeserializeOwned> Reply<T> {
         Err(Stop::Status(1))
     }
 
-    /// The refusal as an error, if it is one.
+    /// Fails if the reply is a refusal. The error's message begins with `doing`.
     pub(in crate::cli) fn check(&self, doing: &str) -> Result<()> {
         let Outcome { ok: false, error, code, message } = &self.outcome else { return Ok(()) };
         let why = [message, code, error].into_iter().find(|text| !text.is_empty());
         let why = why.map_or("the daemon does not say why", String::as_str);
-        // One that says more than an errno is looked up by who reads this.
+        // Append the error code only if it says more than the errno, so that the user can look it up.
         let code =
             if ["", error, why].contains(&code.as_str()) { String::new() } else { format!(" ({code})") };
         Err(Error::new(Kind::Invalid, format!("{doing}: {why}{code}")))
@@ -175,7 +174,7 @@ pub(in crate::cli) fn tell_of_stand_in(sent: &Value) -> bool {
     true
 }
 
-/// The same for a command that reads no reply. It asks the mount for its status.
+/// Like [`tell_of_stand_in`], for a command that reads no reply. It asks the mount for its status.
 pub(in crate::cli) fn ask_for_stand_in(mountpoint: &Path) -> bool {
     let status = read_in_time(mountpoint, Task::Status).and_then(|text| parse_status(&text));
     status.is_ok_and(|status| tell_of_stand_in(&status))
@@ -203,12 +202,12 @@ pub(in crate::cli) fn read(mountpoint: &Path, file: Task) -> Result<String> {
     ask_patiently(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
 }
 
-/// Like [`read`], but does not wait for a scan.
+/// Like [`read`], but gives up at the time limit even if the daemon is making progress in opening the store.
 pub(in crate::cli) fn read_in_time(mountpoint: &Path, file: Task) -> Result<String> {
     ask(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
 }
 
-/// The error of a virtual file that could not be opened or read, with what to do.
+/// Explains why a virtual file of the mount could not be opened or read, and what to do about it.
 fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
     let at = mountpoint.display();
     let word = shell_word(mountpoint);
@@ -247,7 +246,7 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
     }
 }
 
-/// What a path is that is no mount, and which one was meant.
+/// Says what `path` is instead of a fencefs mount, such as a store, and which path the user may have meant.
 fn instead(path: &Path) -> String {
     let found = mountpoint::resolve(path).ok().filter(|path| path.symlink_metadata().is_ok());
     let Some(path) = found else { return "there is no such directory".to_owned() };

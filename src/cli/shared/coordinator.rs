@@ -1,4 +1,4 @@
-//! Who keeps the removal requests, from the command line and the file that says more of it.
+//! Reads the settings of the coordinator, which keeps the removal requests, from `--coordinator` and `--coordinator-file`.
 //!
 //! # The settings for etcd (docs/reference/removals.md)
 //!
@@ -25,8 +25,8 @@ use crate::config::{Again, Coordinator, CoordinatorWords};
 use crate::error::{Error, Kind, Result};
 use crate::printable::shell_word;
 
-/// Parses what stands on a command line. What is wrong with it is said without repeating it: clap would, and it may hold
-/// a password, which would then be in a log as well.
+/// Parses the value of `--coordinator`. Unlike clap's own errors, its errors do not repeat the value, which may hold a
+/// password that would then end up in a log.
 #[derive(Debug, Clone)]
 pub(in crate::cli) struct WordsParser;
 
@@ -62,10 +62,10 @@ impl FileContent {
     }
 }
 
-/// The coordinator that these words and the file make, by paths that mean the same from everywhere.
+/// Combines the value of `--coordinator` with the coordinator's file. All paths in the result are absolute.
 ///
 /// # Errors
-/// [`Kind::Invalid`] where they make none; [`Kind::AccessDenied`] for a file with a password that others may read.
+/// [`Kind::Invalid`] for invalid settings. [`Kind::AccessDenied`] for a file with a password that others may read.
 pub(in crate::cli) fn read(words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
     read_keeping(words, file, &mut None)
 }
@@ -86,7 +86,7 @@ pub(in crate::cli) fn read_keeping(
                 tls.identity = Some((absolute(certificate)?, absolute(key)?));
             }
         }
-        // The daemon goes elsewhere, and finds the certificates where they were.
+        // When the daemon reads the file again, it has changed its directory, so it keeps the absolute TLS paths found now.
         let tls = settings.tls.clone();
         settings.again = file.as_deref().is_none_or(is_lasting).then(|| {
             Again::new(move || {
@@ -164,7 +164,7 @@ mod tests {
         let Coordinator::Etcd(again) = settings.again.unwrap().read().unwrap() else { panic!("local") };
         assert_eq!(again.user.unwrap().password.expose(), "q", "it is read again");
         assert!(again.tls.unwrap().ca.is_absolute());
-        // A number that is another file's by then, or a pipe that nobody fills again.
+        // A path in /dev/fd is not read again: by then the number may be another file's, or the pipe may be empty.
         let open = std::fs::File::open(&file).unwrap();
         let passed = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
         let Coordinator::Etcd(settings) = read(words.clone(), Some(Path::new(&passed))).unwrap() else {

@@ -8,11 +8,11 @@ use super::progress::Progress;
 use crate::control::status::Status;
 use crate::long_step::Phase;
 
-/// How often the daemon is asked. Work that is done sooner causes no question.
+/// How often the daemon's status is read. Work that ends sooner causes no read at all.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows some phases through the status, and shows the one that advances. The control file cannot tell, because the kernel
-/// holds back every write to it until a long command has returned.
+/// Follows the given phases of a daemon's work through its status, and shows the one that advances. The control file cannot
+/// be asked, because the kernel blocks every write to it until a long command has returned.
 pub(in crate::cli) struct DaemonProgress<'a> {
     mountpoint: &'a Path,
     phases: &'a [Phase],
@@ -39,7 +39,7 @@ impl<'a> DaemonProgress<'a> {
         let steps = own.unwrap_or(Some(&status.steps));
         let count_of = |phase: &Phase| Some((*phase, *steps?.get(phase.name())?));
         let advancing = self.phases.iter().find_map(count_of);
-        // A removal shows its own count of deleted records.
+        // Do not show the phase `Deleting`, since `remove-all` shows its own count of deleted records.
         if let Some((phase, Some(count))) = advancing.filter(|(phase, _)| *phase != Phase::Deleting) {
             self.shown.update(phase.name(), count);
         }

@@ -1,6 +1,6 @@
 //! Who holds a mount: a scan of /proc for descriptors, directories, programs and mappings on its device.
 //!
-//! Nothing here asks the mounted filesystem: one that hangs must not hang the answer.
+//! Nothing here sends a request to the mounted filesystem, so a hung mount cannot hang the scan.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,25 +14,24 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 use super::patience::asker_of;
 use crate::os::other_process::pids;
 
-/// Most holders that a message names.
+/// The most processes or places that one message names.
 const MAX_NAMED: usize = 8;
-/// How long one process may take to be looked at before others are.
+/// How long the inspection of one process may block, before another thread goes on with the next processes.
 const STUCK: Duration = Duration::from_millis(100);
-/// How long all of them may take once one does not come to its end.
+/// How long after its start the scan gives up on processes whose inspection blocks.
 const MOST_WAIT: Duration = Duration::from_secs(2);
 
 /// A process with something of the mount in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cli) struct Holder {
-    /// Its id.
     pub(in crate::cli) pid: u32,
     name: String,
-    /// A command of fencefs has left it behind, maybe in another mount: it ends as soon as the daemon answers it.
+    /// The process is a relay whose command has exited. It may be in another mount, and ends once its daemon answers.
     pub(in crate::cli) is_left_behind: bool,
 }
 
-/// The processes that hold something on `device`, by pid. Those of other users may be out of sight, and so is one that is just being
-/// started from a filesystem which does not answer: the kernel tells nothing of it until it is.
+/// The processes that use something on `device`, sorted by pid. Other users' processes may be missed. So is a process that
+/// is stuck in exec on a filesystem that does not answer, since reading its files in /proc blocks.
 pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
     let pids: Arc<[u32]> = pids().collect();
     let next = Arc::new(AtomicUsize::new(0));
@@ -60,7 +59,7 @@ pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
                 seen += 1;
             }
             Err(_) if Instant::now() >= until => break,
-            // Whoever waits for one is left with it, and another goes on.
+            // The scanning thread is stuck on one process. Leave it there, and start another thread for the rest.
             Err(_) => drop(begin()),
         }
     }
@@ -69,24 +68,24 @@ pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
     holders
 }
 
-/// `812 (bash), 900 (python3) and 3 more`.
+/// Lists holders for a message, as in `pid 812 (bash), 900 (python3) and 3 more`.
 pub(in crate::cli) fn describe(holders: &[Holder]) -> String {
     format!("pid {}", abridged(holders.iter().map(|h| format!("{} ({})", h.pid, h.name))))
 }
 
-/// `a, b and 3 more`.
+/// Joins the first [`MAX_NAMED`] names and counts the rest, as in `a, b and 3 more`.
 pub(in crate::cli) fn abridged(names: impl ExactSizeIterator<Item = String>) -> String {
     let more = names.len().saturating_sub(MAX_NAMED);
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
     names.take(MAX_NAMED).collect::<Vec<_>>().join(", ") + &rest
 }
 
-/// A process as a holder, if it is one. A command of fencefs stands for what asks the daemon for it.
+/// Returns the process as a holder, if it uses `device`. For a relay, it returns the fencefs command that started it.
 fn look_at(pid: u32, device: (u32, u32)) -> Option<Holder> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     let asker = asker_of(&fs::read(process.join("cmdline")).unwrap_or_default());
     let is_left_behind = asker.is_some() && asker != crate::os::process::parent(pid);
-    // One that is just opening something holds it already, and does not show it.
+    // Count every abandoned relay: one that is stuck in an open keeps the mount busy, but shows no descriptor yet.
     (is_left_behind || holds(&process, device)).then(|| {
         let pid = asker.filter(|_| !is_left_behind).unwrap_or(pid);
         Holder { pid, name: name(pid), is_left_behind }
@@ -111,7 +110,7 @@ fn maps(process: &Path, device: (u32, u32)) -> bool {
     maps.split(|b| *b == b'\n').any(|line| line.split(|b| *b == b' ').nth(3) == Some(wanted.as_bytes()))
 }
 
-/// The name of a process.
+/// The command name of a process, or `?` if it cannot be read.
 pub(in crate::cli) fn name(pid: u32) -> String {
     let name = crate::printable::one_line(&proc_text(pid, "comm"));
     if name.is_empty() { "?".to_owned() } else { name }

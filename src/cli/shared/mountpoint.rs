@@ -1,4 +1,4 @@
-//! Where a mount may go: paths made canonical, wrong pairs refused, the remains of a crashed daemon cleared away.
+//! Prepares the paths of a mount: makes them canonical, refuses unsuitable ones, and clears away dead mounts.
 //!
 //! # mount (docs/reference/cli.md)
 //!
@@ -34,10 +34,10 @@ use crate::os::{device, fusermount, mountinfo};
 use crate::printable::shell_word;
 use crate::supervision::place::MountPaths;
 
-/// Most dead mounts that are cleared off one directory: more than anybody stacks.
+/// The most dead mounts that are cleared off one directory. It only bounds a loop, since nobody stacks so many.
 const MAX_DEAD_MOUNTS: usize = 64;
 
-/// Checks that `store` can be mounted at `mountpoint`, where a dead fencefs mount is in nobody's way.
+/// Checks that `store` can be mounted at `mountpoint`, and resolves both. A dead fencefs mount there will be replaced.
 pub(in crate::cli) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     let what = format!("cannot mount at {}", mountpoint.display());
     let mountpoint = resolve(mountpoint)?;
@@ -75,7 +75,7 @@ fn refuse_a_list(store: &Path) -> Result<()> {
     Err(Error::new(Kind::Invalid, format!("cannot create the store {}: {why}", store.display())))
 }
 
-/// Refuses `/dev/nvme0n1`, which is what mount(8) would take.
+/// Refuses a block device such as `/dev/nvme0n1` as the store. Users of mount(8) may expect to name one.
 fn refuse_a_device(store: &Path) -> Result<()> {
     if !fs::metadata(store).is_ok_and(|meta| meta.file_type().is_block_device()) {
         return Ok(());
@@ -94,7 +94,7 @@ fn require_directory(what: &str, mountpoint: &Path) -> Result<()> {
     Err(Error::new(kind, format!("{what}: {why}")))
 }
 
-/// A mount would hide a store that is there, or a part of one: the arguments were given the other way round.
+/// Refuses a mountpoint that is a store or lies inside one. The user has probably swapped the two arguments.
 fn refuse_another_store(what: &str, mountpoint: &Path) -> Result<()> {
     let Some(store) = mountpoint.ancestors().find(|dir| is_store(dir)) else { return Ok(()) };
     let why = if store == mountpoint {
@@ -105,10 +105,10 @@ fn refuse_another_store(what: &str, mountpoint: &Path) -> Result<()> {
     Err(Error::new(Kind::Invalid, format!("{what}: {why} (fencefs mount STORE MOUNTPOINT, in this order)")))
 }
 
-/// Refuses a mount, or what is in one, where a store is to be named.
+/// Refuses a path that is given as a store, but is a fencefs mount or lies inside one.
 pub(in crate::cli) fn refuse_a_mount(store: &Path) -> Result<()> {
     let mounts = mountinfo::read()?;
-    // The innermost: a disk may be mounted in a mount of ours.
+    // Only the innermost mount counts, since a disk may be mounted inside a fencefs mount.
     let around = mountinfo::containing(&mounts, store);
     let Some(mount) = around.filter(|m| m.is_fencefs()) else { return Ok(()) };
     let there = shell_word(&mount.mountpoint);
@@ -117,7 +117,7 @@ pub(in crate::cli) fn refuse_a_mount(store: &Path) -> Result<()> {
     Err(Error::new(Kind::Invalid, format!("{} is inside the mount of {source} ({cure})", store.display())))
 }
 
-/// Whether a directory has what every store has.
+/// Whether a directory has a store's superblock and lock file.
 pub(in crate::cli) fn is_store(dir: &Path) -> bool {
     [layout::SUPERBLOCK, layout::LOCK].iter().all(|name| dir.join(name).is_file())
 }
@@ -135,7 +135,7 @@ fn refuse_nesting(what: &str, store: &Path, mountpoint: &Path) -> Result<()> {
     Err(Error::new(Kind::Invalid, format!("{what}: {why}")))
 }
 
-/// The canonical path of a mountpoint. What is mounted there is not asked: it may be dead.
+/// The canonical path of a mountpoint. It works for a dead mount too, by resolving only the parent directory.
 pub(in crate::cli) fn resolve(mountpoint: &Path) -> Result<PathBuf> {
     let failed = cannot("find", mountpoint);
     if let Ok(path) = fs::canonicalize(mountpoint) {
@@ -159,7 +159,7 @@ pub(in crate::cli) fn resolve_new(path: &Path) -> Result<PathBuf> {
                 if missing.components().any(|c| c == std::path::Component::ParentDir) {
                     return Err(failed(io::Error::from(io::ErrorKind::NotFound)));
                 }
-                // No trailing slash where nothing is missing: this path is compared.
+                // Joining an empty path would add a trailing slash, and callers compare this path.
                 return Ok(if missing.as_os_str().is_empty() { found } else { found.join(missing) });
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -171,7 +171,7 @@ pub(in crate::cli) fn resolve_new(path: &Path) -> Result<PathBuf> {
     Ok(absolute)
 }
 
-/// Whether the mount at `mountpoint` lost its daemon. Asks past the kernel's cache, which outlives a daemon.
+/// Whether the mount at `mountpoint` has lost its daemon. The probe bypasses the kernel's cache, which outlives a daemon.
 ///
 /// # Errors
 /// [`Kind::NoAnswer`] where the daemon lives and does not answer.
@@ -187,8 +187,8 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
     }
 }
 
-/// Ends the connection of a mount that nobody serves, though the kernel has it for alive: every process of it was killed, its guard too,
-/// while programs waited for it. Whether it was so: nobody has its store.
+/// Aborts the connection of an unanswering mount if its store is not locked, and returns whether it did. The kernel keeps
+/// such a connection alive if the daemon and its guard were both killed while programs waited for the mount.
 fn end_abandoned(mountpoint: &Path) -> Result<bool> {
     let Some(mount) = mountinfo::fencefs_at(mountpoint)? else { return Ok(false) };
     if is_free(&mount.source)? != Some(true) {
@@ -199,8 +199,8 @@ fn end_abandoned(mountpoint: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// The connection of the dead fencefs mount at `mountpoint`, if there is one; others below it are detached. A dead mount of another type
-/// is refused.
+/// The connection number of the dead fencefs mount at `mountpoint`, if there is one. Of a stack of dead mounts, all but the
+/// lowest are detached. A dead mount of another type is refused.
 fn dead_mount(mountpoint: &Path) -> Result<Option<u32>> {
     let busy = |why: &str| Error::new(Kind::Busy, format!("cannot mount at {}: {why}", mountpoint.display()));
     for _ in 0..MAX_DEAD_MOUNTS {
@@ -220,7 +220,7 @@ fn dead_mount(mountpoint: &Path) -> Result<Option<u32>> {
     Err(busy("each time a dead mount is removed there, another appears"))
 }
 
-/// Unmounts `mountpoint`, where nothing of it is in use. Users other than root go through fusermount.
+/// Unmounts `mountpoint`, or fails with [`Kind::Busy`] if it is in use. Users other than root go through fusermount.
 pub(in crate::cli) fn unmount(mountpoint: &Path) -> Result<()> {
     let what = || format!("cannot unmount {}", mountpoint.display());
     match rustix::mount::unmount(mountpoint, UnmountFlags::NOFOLLOW) {

@@ -32,13 +32,13 @@ const MOST_LINES: usize = 1024;
 const ROOM_POLL: Duration = Duration::from_millis(10);
 /// How long an exit waits for a full pipe. The next daemon may be waiting for this one's end.
 pub(in crate::cli) const EXIT_WAIT: Duration = Duration::from_millis(100);
-/// The same, if the last lines tell of a failure.
+/// Like [`EXIT_WAIT`], if the last lines report a failure.
 pub(in crate::cli) const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
 
 static STDERR: OnceLock<Outlet> = OnceLock::new();
 static LOG_FILE: OnceLock<Outlet> = OnceLock::new();
 
-/// A descriptor, and the lines that wait for it.
+/// A destination of the log, with a queue of the lines that wait to be written to it.
 #[derive(Default)]
 pub(in crate::cli) struct Outlet {
     /// `None` stands for stderr.
@@ -69,7 +69,7 @@ pub(in crate::cli) fn open(file: Option<File>) -> &'static Outlet {
     if file.is_some() { LOG_FILE.get_or_init(|| Outlet { file, ..Outlet::default() }) } else { stderr }
 }
 
-/// A command has none, and waits for its reader.
+/// The outlet of stderr, if this process has started a log. A plain command has not, and writes to stderr directly.
 pub(in crate::cli) fn of_stderr() -> Option<&'static Outlet> {
     STDERR.get()
 }
@@ -86,7 +86,7 @@ impl Outlet {
         self.file.as_ref().map_or(rustix::stdio::stderr(), File::as_fd)
     }
 
-    /// Asked for each line, because stderr changes when a daemon goes to the background.
+    /// Whether the descriptor is a pipe, socket or terminal. Not cached, since stderr changes when a daemon detaches.
     fn has_reader(&self) -> bool {
         let kind = rustix::fs::fstat(self.descriptor()).map(|stat| FileType::from_raw_mode(stat.st_mode));
         matches!(kind, Ok(FileType::Fifo | FileType::Socket)) || self.descriptor().is_terminal()
@@ -122,14 +122,14 @@ impl Outlet {
         while queue.has_writer || !queue.lines.is_empty() {
             match self.has_room() {
                 false if Instant::now() >= deadline => return,
-                // The process is at its limit of tasks.
+                // No writer thread could be started, as at the limit of tasks, so write from this thread.
                 true if !queue.has_writer => self.write_out(&queue.next().unwrap_or_default()),
                 _ => _ = self.emptied.wait_for(&mut queue, ROOM_POLL),
             }
         }
     }
 
-    /// The thread ends with its work, so that it keeps no privileges which the daemon gives up later.
+    /// The writer thread. It ends once the queue is empty, so that it keeps no privileges which the daemon gives up later.
     fn write_queue(&self) {
         let mut queue = self.queue.lock();
         while let Some(line) = queue.next() {
@@ -139,7 +139,7 @@ impl Outlet {
         self.emptied.notify_all();
     }
 
-    /// A failure of the log has nowhere to be reported.
+    /// Writes all of `bytes`, and may block. Errors are ignored, since a failure of the log has nowhere to be reported.
     fn write_out(&self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             match rustix::io::write(self.descriptor(), bytes) {

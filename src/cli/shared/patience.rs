@@ -1,6 +1,6 @@
-//! How long a command waits for the daemon. A request that the daemon has taken, and does not answer, keeps whoever made it in the
-//! kernel, whatever signal comes. So a process of its own, the relay, does all that reads or writes a file of a mount, and the command
-//! ends without it.
+//! Time limits for a command's calls on a mount. Once the daemon has read a FUSE request, the caller stays blocked in the
+//! kernel until the reply, whatever signal comes. So a helper process, the *relay*, does all reads and writes of a mount's
+//! files, and the command can exit without it.
 //!
 //! No daemon answers while it scans, loads or saves its store. A command shows that work, and waits while it advances.
 
@@ -20,13 +20,13 @@ use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OWN_PROGRAM;
 use crate::printable::shell_word;
 
-/// For commands that do not say how long.
+/// How long the daemon may take to answer, for commands that have no limit of their own.
 pub(in crate::cli) const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// How often a command that waits for long work looks whether that advances.
 const PROGRESS_POLL: Duration = Duration::from_millis(250);
 
-/// How long the relay may take to let go of the mount once nobody asks any more.
+/// How long a relay gets to exit, and so to release the mount, once its command has closed its stdin.
 const END_WAIT: Duration = Duration::from_secs(1);
 const LONG_WORK: &str = "the store's scan or hand-over";
 
@@ -63,14 +63,14 @@ pub(in crate::cli) enum Task {
     Progress,
 }
 
-/// What a relay says. The outer error is that it said nothing, and the inner one is what its call met.
+/// A relay's answer. The outer error means that no answer came. The inner one is the error of the relay's system call.
 type Answer<T> = Result<io::Result<T>>;
 
 /// A command's handle on the `fencefs relay` process that it has started.
 pub(in crate::cli) struct Relay {
     process: Child,
     words: Receiver<String>,
-    /// An answer did not come. It may come yet, and would be taken for another's.
+    /// An answer did not come in time. It may still come, and would then be mistaken for the answer to the next request.
     is_behind: bool,
     /// Whether progress in the store's start or stop renews a time limit.
     pub(super) awaits_store: bool,
@@ -106,7 +106,7 @@ impl StoreWork {
         }
     }
 
-    /// The error of a wait that ends during the work.
+    /// The error for a wait that has timed out while the store was being opened or closed. `None` if no such work was seen.
     fn unfinished(&self, limit: Duration, place: &Path) -> Option<Error> {
         let (phase, count) = self.last.as_ref()?;
         let sentence = format!(
@@ -124,7 +124,7 @@ pub(in crate::cli) fn names_long_work(error: &Error) -> bool {
 }
 
 impl Drop for Relay {
-    /// The next command may unmount: nothing of this one is to keep the mount busy.
+    /// Waits for the relay to exit, so that it does not keep the mount busy if the next command unmounts.
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let until = Instant::now() + END_WAIT;
@@ -157,12 +157,12 @@ impl Relay {
         Ok(Relay { process, words, is_behind: false, awaits_store: true })
     }
 
-    /// Whether it still waits for the answer to an earlier question.
+    /// Whether the relay still waits for the daemon's answer to an earlier request.
     pub(in crate::cli) fn is_behind(&self) -> bool {
         self.is_behind
     }
 
-    /// Gives it a line for the control file.
+    /// Writes a line to the relay's stdin, such as a command for the control file.
     pub(in crate::cli) fn say(&mut self, line: &str) -> Result<()> {
         if self.is_behind {
             return Err(Error::new(Kind::NoAnswer, "the daemon has not answered an earlier request"));
@@ -171,7 +171,7 @@ impl Relay {
         writeln!(relay, "{line}").map_err(|e| Error::os("cannot send the request to the daemon", e))
     }
 
-    /// What it says next: a reply, or the error that it met at `place`.
+    /// Waits for the relay's next answer: a reply, or the error of its call at `place`.
     ///
     /// # Errors
     /// [`Kind::NoAnswer`] after `limit`.
@@ -217,7 +217,7 @@ impl Relay {
 /// Has a relay do one thing at `place`, and gives up after `limit`, also during a scan.
 ///
 /// # Errors
-/// [`Kind::NoAnswer`] then. What the relay met is within.
+/// [`Kind::NoAnswer`] after `limit`. An error of the relay's own call is returned as the inner result.
 pub(in crate::cli) fn ask<T: DeserializeOwned>(task: Task, place: &Path, limit: Duration) -> Answer<T> {
     let mut relay = Relay::start(task, [place])?;
     relay.awaits_store = false;
@@ -233,13 +233,13 @@ pub(in crate::cli) fn ask_patiently<T: DeserializeOwned>(
     Relay::start(task, [place])?.hear(limit, place)
 }
 
-/// The command that a process is the relay of, if it is one. Where that has ended, another process is the relay's parent.
+/// If `cmdline` is a relay's, returns the pid of the command that started it. That command may have exited since.
 pub(super) fn asker_of(cmdline: &[u8]) -> Option<u32> {
     let pid = cmdline.strip_prefix(b"fencefs\0relay\0")?.split(|b| *b == 0).next()?;
     std::str::from_utf8(pid).ok()?.parse().ok()
 }
 
-/// The error of one that does not answer in time.
+/// The error for a daemon that has not answered within `limit`.
 fn no_answer(limit: Duration, mountpoint: &Path) -> Error {
     let at = mountpoint.display();
     let word = shell_word(mountpoint);

@@ -1,14 +1,14 @@
-//! How far long work is: a line that moves on a terminal, plain lines now and then elsewhere.
+//! Shows the progress of long work: as a line that updates on a terminal, and otherwise as a plain line now and then.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Work that is done sooner says nothing where there is no terminal.
+/// The interval between two lines of progress if stderr is no terminal. Work that ends sooner prints none.
 const PLAIN_EVERY: Duration = Duration::from_secs(5);
 
-/// Shows phases and counts on stderr; gone from a terminal when dropped.
+/// Shows phases and counts on stderr. On a terminal, dropping it erases the line.
 pub(in crate::cli) struct Progress {
     bar: Option<ProgressBar>,
     last_plain: Instant,
@@ -28,12 +28,12 @@ impl Progress {
         Progress { bar, last_plain: Instant::now() }
     }
 
-    /// `phase` is at `count`.
+    /// Shows that `phase` has reached `count`.
     pub(in crate::cli) fn update(&mut self, phase: &str, count: u64) {
         self.update_of(phase, count, None);
     }
 
-    /// `phase` is at `count`, of so many where that is known.
+    /// Shows that `phase` has reached `count`, out of `total` if that is known.
     pub(in crate::cli) fn update_of(&mut self, phase: &str, count: u64, total: Option<u64>) {
         let of = total.map(|total| format!(" of {total}")).unwrap_or_default();
         if let Some(bar) = &self.bar {

@@ -12,7 +12,7 @@ use super::table::{counted, since};
 use crate::os::mountinfo;
 use crate::printable::{one_line, shell_word};
 
-/// Storages that a request waits for which are named; more are counted.
+/// The most stores that are listed by name for one request. Any further ones are only counted.
 pub(in crate::cli) const NAMED: usize = 8;
 
 /// A line of `.fencefs/requests`, or a reply about a request.
@@ -93,7 +93,7 @@ impl RemovalRequest {
         lines
     }
 
-    /// What would end the wait for each absent store that [`Self::awaited`] names. Finding `root` asks the mount.
+    /// Advice for each absent store that [`Self::awaited`] names. `root` is lazy, since finding it asks the mount.
     pub(in crate::cli) fn cures(&self, root: &LazyCell<String, impl FnOnce() -> String>) -> Vec<String> {
         let named = self.awaited_in_fleet().into_iter().take(NAMED);
         named.filter(|store| store.is_absent()).map(|store| store.cure(root)).collect()
@@ -126,7 +126,7 @@ impl Storage {
         self.state == "absent"
     }
 
-    /// Sorts the stores that need an operator first: the replaced ones, then the other absent ones.
+    /// A sort key that puts the stores which need an operator first: the replaced ones, then the other absent ones.
     pub(in crate::cli) fn rank(&self) -> (bool, bool) {
         (self.replaced_by.is_none(), !self.is_absent())
     }
@@ -136,7 +136,7 @@ impl Storage {
         format!("{}, host {}: {}", one_line(&self.storage), self.host_name(), self.contact(now_ms))
     }
 
-    /// What ends the wait for an absent store. `root` is from [`root_for_advice`].
+    /// Advice on how to end the wait for this absent store. `root` is from [`root_for_advice`].
     pub(in crate::cli) fn cure(&self, root: &str) -> String {
         let host = self.host_name();
         let forget = format!("fencefs forget {root} --storage {}", one_line(&self.storage));

@@ -1,4 +1,4 @@
-//! Says where each path costs an ordinary user a request that root does not need.
+//! Advice for kernels that ask the daemon for the root directory's ACL in each path walk of a user who does not own it.
 
 use std::path::Path;
 

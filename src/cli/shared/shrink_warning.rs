@@ -30,8 +30,8 @@ pub(in crate::cli) fn warn(used_bytes: u64, quota_bytes: u64) {
     }
 }
 
-/// The same before a mount, on a terminal. Only a clean stop leaves the store's size on record; in every case the daemon logs a warning
-/// when it begins to evict.
+/// Like [`warn`], before a mount and only on a terminal. It needs the store's size, which only a clean stop records. In
+/// every case the daemon logs a warning when it begins to evict.
 pub(in crate::cli) fn warn_before_mount(store: &Path, quota_bytes: u64) {
     if std::io::stderr().is_terminal()
         && let Some(used_bytes) = bytes_at_last_stop(store)
@@ -47,7 +47,7 @@ fn bytes_at_last_stop(store: &Path) -> Option<u64> {
     Some(kept.map(|tenant| tenant.bytes).fold(0, u64::saturating_add))
 }
 
-/// What a quota deletes, if it is more than half of what is used.
+/// A sentence on how much a quota would evict, if that is more than half of the used bytes.
 fn loss(used_bytes: u64, quota_bytes: u64) -> Option<String> {
     let lost = used_bytes.saturating_sub(quota_bytes);
     let [quota, evicted, used] = [quota_bytes, lost, used_bytes].map(format_size);

@@ -23,7 +23,7 @@ pub(in crate::cli) fn columns<const N: usize>(rows: &[[String; N]], figures: Ran
     rows.iter().map(line).collect()
 }
 
-/// A text of the mount's as one line.
+/// Turns an optional text from the daemon into one printable line.
 pub(in crate::cli) fn text_of(text: &Option<String>) -> Option<String> {
     text.as_deref().map(one_line)
 }
@@ -33,7 +33,7 @@ pub(in crate::cli) fn or_dash(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| "-".to_owned())
 }
 
-/// `1 key`, `2 keys`.
+/// A count with its noun in the singular or plural, as in `1 key` and `2 keys`.
 pub(in crate::cli) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

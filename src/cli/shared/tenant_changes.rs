@@ -43,7 +43,7 @@ fn shown(settings: TenantSettings) -> [(&'static str, String); 7] {
     ]
 }
 
-/// Adds the bytes to a rounded size, so that a small change shows.
+/// Formats a size, and adds its exact bytes if the text is rounded, so that a small change shows.
 fn exact_size(bytes: u64) -> String {
     match format_size(bytes) {
         text if crate::config::parse_size(&text).is_ok_and(|parsed| parsed == bytes) => text,

@@ -34,7 +34,7 @@ const SETTINGS: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
 const ENVIRONMENT: [&str; 9] = ["FENCEFS_", "RUST_", "MALLOC_", "GLIBC_", "LD_", "LC_", "LANG", "TZ", "PATH"];
 const MAX_BYTES: u64 = 1 << 20;
 
-/// Something in the file that does not do what it seems to.
+/// A part of the unit's file that systemd reads differently from what its author seems to mean.
 #[derive(Debug)]
 pub(in crate::cli) struct Mistake {
     /// Whether one of the unit's settings is lost or changed by it, so that the unit must not start.
@@ -138,7 +138,7 @@ fn check_value(name: &str, value: &Value) -> Option<Mistake> {
     } else {
         return None;
     };
-    // An odd path that exists may be meant. Stray words in OPTIONS are refused by the parser of the command line.
+    // An odd path is not fatal if it exists. Nor is OPTIONS, since the command line's parser refuses stray words there.
     Some(mistake(is_path && !Path::new(&value.text).exists(), message, cure))
 }
 
@@ -184,7 +184,7 @@ fn check_name(entry: &Entry, in_force: &[&Entry], words: &[String]) -> Option<Mi
 /// A line that is no comment, with its continuation lines.
 struct Entry {
     line: usize,
-    /// All that stands before the `=`.
+    /// All text before the `=`, which need not be a valid variable name.
     name: String,
     value: Option<Value>,
     follows_continued_comment: bool,
@@ -227,7 +227,7 @@ fn entries(text: &str) -> Vec<Entry> {
     entries
 }
 
-/// The value at the start of `text`, and its length there. Quotes count only before the first unquoted character.
+/// Parses the value at the start of `text`, and returns it with the bytes consumed. Quotes count only before unquoted text.
 fn read_value(text: &str) -> (Value, usize) {
     let mut value = Value::default();
     let mut quote = None;

@@ -18,7 +18,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use crate::error::Result;
 use crate::key::Tenant;
 
-/// Takes one of these names, as people type them.
+/// A clap parser that accepts one of these names, leniently spelled (such as `_` for `-`), and returns its value.
 #[derive(Clone, Copy)]
 pub(in crate::cli) struct OneOf<T: 'static>(pub(in crate::cli) &'static [(&'static str, T)]);
 
@@ -36,7 +36,6 @@ impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
     }
 }
 
-/// A tenant's name.
 pub(in crate::cli) fn tenant(text: &str) -> Result<Tenant> {
     Tenant::new(text.as_bytes())
 }

@@ -1,4 +1,4 @@
-//! `fencefs status`: the mount's status object, for people or as it is.
+//! `fencefs status`: prints the mount's status, as tables for people or as JSON.
 //!
 //! # status (docs/reference/formats.md)
 //!
@@ -82,7 +82,6 @@ struct Checked {
     faults: Option<Vec<String>>,
 }
 
-/// Shows the status.
 pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
     if args.check {
         return check(args);
@@ -128,7 +127,7 @@ fn check(args: &StatusArgs) -> Result<(), Stop> {
     if sound { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
-/// What a check found, for people, and whether it was nothing.
+/// Formats the result of a check for people. The flag is true if the check found no fault.
 fn told(checked: &Checked) -> Result<(String, bool)> {
     let faults = checked.faults.as_ref().ok_or_else(|| {
         Error::new(Kind::Corrupt, "the daemon's reply to `check` lacks the member `faults`")
@@ -141,7 +140,7 @@ fn told(checked: &Checked) -> Result<(String, bool)> {
     Ok((said, false))
 }
 
-/// Adds the storages of the fleet: the daemon has counted them a while ago.
+/// Adds the fleet's stores to the status, and counts the present and absent ones anew, since the daemon's counts are older.
 fn list_fleet(status: &mut Value, storages: Value) -> Result<()> {
     if let Some(storages) = typed::<Option<Vec<Storage>>>(&storages)? {
         for (name, state) in [("storages_present", "present"), ("storages_absent", "absent")] {
@@ -152,7 +151,7 @@ fn list_fleet(status: &mut Value, storages: Value) -> Result<()> {
     Ok(())
 }
 
-/// The storages of the fleet; an error where the coordinator cannot be asked. A view has none.
+/// Reads the list of the fleet's stores, which is null in a view. Fails if the coordinator cannot be asked.
 fn fleet(args: &StatusArgs) -> Result<Value> {
     let text = match control_client::read(&args.mountpoint, Task::Fleet) {
         Err(e) if e.kind() == Kind::NotFound => return Ok(Value::Null),
@@ -161,7 +160,7 @@ fn fleet(args: &StatusArgs) -> Result<Value> {
     text.lines().map(parse_status::<Value>).collect()
 }
 
-/// The status for people: what is missing is left out.
+/// Formats the status for people. Members that the daemon did not send are left out.
 fn human(Listing { status, fleet, fleet_error }: &Listing, now_ms: u64) -> String {
     let mut tables = vec![columns(&summary(status, now_ms), 0..0)];
     tables.extend((!status.tenants.is_empty()).then(|| tenant_table(&status.tenants)));
@@ -286,7 +285,7 @@ fn reasons_of(status: &Status) -> String {
     if reasons.is_empty() { String::new() } else { format!(": {}", reasons.join(", ")) }
 }
 
-/// How many hosts there are, and how many are missing.
+/// Says how many of the fleet's stores are present, and how many are absent.
 fn hosts_of(fleet: &FleetHealth) -> Option<String> {
     Some(match (fleet.storages_present?, fleet.storages_absent?) {
         (present, 0) => format!("{present} present"),
@@ -294,13 +293,12 @@ fn hosts_of(fleet: &FleetHealth) -> Option<String> {
     })
 }
 
-/// The legacy directory, with what it still serves.
+/// Describes the attached Mooncake directory: its path, and the records that it still serves.
 fn attached_of(AttachedEntry { path, records, bytes, rejected, .. }: &AttachedEntry) -> String {
     let rejected = if *rejected > 0 { format!(", {rejected} rejected") } else { String::new() };
     format!("{} ({records} records, {}{rejected})", one_line(path), format_size(*bytes))
 }
 
-/// The storages of a fleet, a line each.
 fn fleet_table(storages: &[Storage], now_ms: u64) -> String {
     let mut rows = vec![["STORAGE", "HOST", "CONTACT", "APPLIED"].map(str::to_owned)];
     rows.extend(storages.iter().map(|it| {
@@ -309,13 +307,12 @@ fn fleet_table(storages: &[Storage], now_ms: u64) -> String {
     columns(&rows, 0..0)
 }
 
-/// `global 7, a 9`.
+/// Formats the generations that a store has applied, globally and for each tenant, as in `global 7, a 9`.
 fn applied_of(applied: &Applied) -> String {
     let tenants = applied.tenants.iter().map(|(tenant, generation)| format!(", {tenant} {generation}"));
     format!("global {}{}", applied.global, tenants.collect::<String>())
 }
 
-/// The tenants, a line each.
 fn tenant_table(tenants: &[TenantEntry]) -> String {
     let mut rows = vec![["TENANT", "STATE", "EPOCH", "KEYS", "USED", "QUOTA", ""].map(str::to_owned)];
     rows.extend(tenants.iter().map(|t| {

@@ -1,7 +1,7 @@
 //! `fencefs status --watch` on a terminal: what a mount holds and does, once a second, with bars.
 //!
-//! A frame is made of two status objects and the size of the terminal, and of nothing else. The terminal gets its own screen
-//! back at the end, whatever ends it.
+//! A frame depends only on two successive status objects and the size of the terminal. The terminal's normal screen is
+//! restored at the end, also after an error or a signal.
 
 use std::io::{IsTerminal, Read, stdin};
 use std::path::Path;
@@ -22,16 +22,16 @@ use crate::error::{Error, Result};
 use crate::printable::one_line;
 
 const EVERY: Duration = Duration::from_secs(1);
-/// Where the terminal does not say how large it is.
+/// The columns and rows that are assumed if the terminal does not report its size.
 const USUAL_SIZE: (usize, usize) = (80, 24);
 /// The width of the longest label that is not a tenant's name.
 const LABEL_COLUMNS: usize = 9;
-/// What a bar leaves for the text beside it where it can, and at least.
+/// The columns that a bar leaves for the text beside it, if the terminal is wide enough.
 const TEXT_COLUMNS: usize = 54;
 const LEAST_TEXT_COLUMNS: usize = 30;
 const LEAST_BAR_COLUMNS: usize = 10;
 
-/// The terminal's other screen, without a cursor; and back.
+/// The escape sequence that switches to the alternate screen and hides the cursor. [`LEAVE`] undoes both.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
@@ -39,7 +39,7 @@ const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 #[derive(Debug, Clone, Copy)]
 struct Style {
     colours: bool,
-    /// Full and empty, of a bar.
+    /// The characters for the full and the empty part of a bar.
     bar: (char, char),
 }
 
@@ -56,12 +56,12 @@ impl Style {
         if self.colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    /// Paints a text that may be broken at any blank.
+    /// Colours each word of a text separately, so that the text may be wrapped at any blank.
     fn paint_words(self, code: u8, text: &str) -> String {
         text.split(' ').map(|word| self.paint(code, word)).collect::<Vec<_>>().join(" ")
     }
 
-    /// A share as a bar: green, yellow from 85 %, red from 97 %; the other way round where much is good.
+    /// Draws a share as a bar: green, yellow from 85 %, red from 97 %. With `much_is_good`, the scale is reversed.
     fn bar(self, share: f64, much_is_good: bool, columns: usize) -> String {
         let full = ((share.clamp(0.0, 1.0) * columns as f64).round()) as usize;
         let filled: String = std::iter::repeat_n(self.bar.0, full).collect();
@@ -75,12 +75,12 @@ impl Style {
     }
 }
 
-/// Whether stdout can show it.
+/// Whether stdout is a terminal that can show the live view.
 pub(super) fn is_possible() -> bool {
     std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb")
 }
 
-/// Shows the mount until somebody has seen enough (Ctrl-C or q), or it is gone.
+/// Shows the live view until the user presses Ctrl-C or q, or the mount's status cannot be read.
 pub(super) fn run(mountpoint: &Path) -> Result<()> {
     let mut signals = signals::catch(&[Signal::WINCH])?;
     let (sender, receiver) = channel();
@@ -88,7 +88,7 @@ pub(super) fn run(mountpoint: &Path) -> Result<()> {
     let listen = move || signals.forever().try_for_each(|signal| sender.send(signal));
     let spawned = std::thread::Builder::new().spawn(listen);
     drop(spawned.map_err(|e| Error::os("cannot start a thread", e))?);
-    // Before the screen is taken: no mount is said where the command was typed.
+    // Read the status before switching screens, so that an error is printed below the user's command.
     let first = control_client::status(mountpoint)?;
     draw(ENTER)?;
     let shown = refresh(mountpoint, first, &receiver);
@@ -117,7 +117,7 @@ fn refresh(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Re
     }
 }
 
-/// The terminal's settings from before it passed on single keys. They are restored on drop.
+/// The terminal's original settings, saved while it is in unbuffered mode for single keys. They are restored on drop.
 struct Keys(Termios);
 
 impl Keys {
@@ -146,7 +146,7 @@ impl Drop for Keys {
     }
 }
 
-/// Columns and rows.
+/// The terminal's columns and rows.
 fn size() -> (usize, usize) {
     match rustix::termios::tcgetwinsize(std::io::stdout()) {
         Ok(size) if size.ws_col > 0 && size.ws_row > 0 => (size.ws_col.into(), size.ws_row.into()),
@@ -154,12 +154,12 @@ fn size() -> (usize, usize) {
     }
 }
 
-/// From the first line, each line to its end, and nothing below: without a flicker.
+/// Makes a frame overwrite the screen from the top. It erases only line ends and the rows below, which avoids flicker.
 fn on_screen(lines: &[String]) -> String {
     format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))
 }
 
-/// What happened since the last look.
+/// The rates per second between the last two readings of the status.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Rates {
     hits: f64,
@@ -172,7 +172,7 @@ struct Rates {
 
 impl Rates {
     fn between(before: &Status, now: &Status, seconds: f64) -> Self {
-        // A daemon that was started again counts from zero.
+        // The subtraction saturates, since a restarted daemon counts from zero again.
         let rate =
             |count: fn(&Status) -> u64| count(now).saturating_sub(count(before)) as f64 / seconds.max(0.001);
         Rates {
@@ -241,12 +241,12 @@ impl Layout {
     }
 }
 
-/// The columns that a painted text takes.
+/// The number of columns that a text takes, not counting its colour codes.
 fn width(text: &str) -> usize {
     text.chars().count() - cut(text, 0).len()
 }
 
-/// What fits of the view.
+/// Renders the lines of one frame, cut to the terminal's columns and rows.
 fn frame(
     at: &str,
     status: &Status,
@@ -295,7 +295,7 @@ fn frame(
     lines.iter().map(|line| cut(line, columns)).collect()
 }
 
-/// The share served since the last look, or since the mount if nothing was used; and the text beside its bar.
+/// The hit ratio since the last reading, or since the mount if nothing was used meanwhile, and the text beside its bar.
 fn hit_ratio(status: &Status, rates: Rates) -> (f64, String) {
     let (others, other_rate, other_total) = match &status.served {
         Some(served) => ("puts", rates.puts, served.whole.puts),
@@ -348,7 +348,7 @@ fn of(used: u64, quota: u64) -> String {
     format!("{:.0} % ({} of {})", share(used, quota) * 100.0, format_size(used), format_size(quota))
 }
 
-/// The first columns of a line. What paints takes none; what is cut leaves no paint behind.
+/// Cuts a line to `columns` visible characters. All colour codes are kept, so that no colour stays switched on.
 fn cut(line: &str, columns: usize) -> String {
     let mut out = String::new();
     let mut left = columns;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 /// How many lines one statement may log at once.
 const BURST: u32 = 20;
-/// After those it may log one line in this time.
+/// After its burst, a statement may log one line in each such interval.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The recent lines of each log statement, by its file and line.
+/// A rate limit for each log statement, which is identified by its source file and line.
 #[derive(Default)]
 pub(super) struct LogLimit(HashMap<(&'static str, u32), Budget>);
 

@@ -28,7 +28,7 @@ pub(super) fn open_file(args: &MountArgs) -> Result<Option<File>> {
     OpenOptions::new().create(true).append(true).open(path).map(Some).map_err(cannot("open log file", path))
 }
 
-/// Starts the log of a daemon or supervisor; its log file, if it has one.
+/// Starts the logging of a daemon or supervisor. Returns its log file, if it has one.
 pub(super) fn start(args: &MountArgs) -> Result<Option<File>> {
     let file = open_file(args)?;
     if file.is_none() && args.ready_pipe && !args.keep_stderr {
@@ -57,7 +57,7 @@ pub(in crate::cli) fn copy_to_syslog(mountpoint: &Path) -> Result<()> {
 pub(super) fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // The standard report waits for the reader of stderr.
+        // Rust's default panic hook would block on a full stderr pipe, so use it only if the pipe has room.
         if outlet::of_stderr().is_none_or(outlet::Outlet::has_room) {
             report(panic);
         } else {
@@ -113,7 +113,7 @@ pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result
         writeln!(out, "[{at} {:<5} {}] {}", record.level(), record.target(), printable::line(&said))
     });
     if level < LevelFilter::Debug {
-        // The crate warns of ordinary events: a mount that is gone, a client that was killed.
+        // The crate `fuser` warns of ordinary events, such as a mount that is gone or a client that was killed.
         builder.filter_module("fuser", LevelFilter::Off);
     }
     let file = file.map(File::try_clone).transpose();

@@ -12,7 +12,7 @@ use log::Level;
 use crate::error::{Error, Result};
 use crate::printable;
 
-/// Names another socket; set and empty, it switches syslog off.
+/// The environment variable that names another syslog socket. An empty value switches syslog off.
 const SOCKET_VARIABLE: &str = "FENCEFS_SYSLOG_SOCKET";
 const DEFAULT_SOCKET: &str = "/dev/log";
 
@@ -37,7 +37,7 @@ pub(super) struct Syslog {
     socket: UnixDatagram,
     path: PathBuf,
     mountpoint: PathBuf,
-    /// Messages that could not be sent since the last one that was.
+    /// The number of messages that could not be sent since the last successful one.
     lost: AtomicU64,
 }
 

@@ -1,7 +1,7 @@
 //! `-o OPT,OPT...`: options in the manner of fstab.
 //!
-//! A name of a long option of `mount` becomes that option and goes through the same parser; what the kernel interprets
-//! is passed on; what mount(8) and systemd keep for themselves is ignored; anything else is a usage error.
+//! The name of a long option of `mount` becomes that option, and goes through the same parser. Options for the kernel are
+//! passed on, and those of mount(8) and systemd are ignored. Anything else is a usage error.
 //!
 //! `x-fencefs.NAME` is the option NAME in a version that has it. Every other version ignores it, as 0.5.0 ignores
 //! all of `x-*`. So the Helm chart needs only one command line for the images of all versions.
@@ -14,18 +14,18 @@ use clap::error::{ContextKind, ErrorKind};
 use super::table::{self, Reach};
 use crate::config;
 
-/// What `-o` asks for.
+/// The options of `-o`, sorted by who interprets them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::cli) struct Expanded {
     /// Long options, as they would be typed.
     pub(in crate::cli) long_options: Vec<OsString>,
     /// Options that the kernel interprets.
     pub(in crate::cli) kernel_options: Vec<String>,
-    /// They are for a mount that is there.
+    /// Whether `-o` has `remount`, so that the options are for an existing mount.
     pub(in crate::cli) remount: bool,
 }
 
-/// Options that the kernel interprets, each with the one that it takes back.
+/// Options that the kernel interprets, each with its opposite, which it cancels.
 const KERNEL: [(&str, &str); 13] = [
     ("ro", "rw"),
     ("noexec", "exec"),
@@ -49,7 +49,7 @@ const IGNORED: [&str; 4] = [
     // These change nothing on a FUSE mount.
     "relatime norelatime diratime nodiratime strictatime nostrictatime lazytime nolazytime",
     "iversion noiversion silent loud",
-    // People ask other FUSE filesystems for these, and have them here anyway.
+    // Other FUSE filesystems take these options. fencefs always behaves as they ask.
     "default_permissions big_writes large_read async_read auto_cache nonempty use_ino readdir_ino",
 ];
 
@@ -78,7 +78,7 @@ pub(in crate::cli) fn given(mount: &ArgMatches) -> Vec<String> {
     mount.get_many::<String>("options").into_iter().flatten().cloned().collect()
 }
 
-/// Sorts the options of every `-o`; `root` is the whole clap tree.
+/// Sorts the options of every `-o` into long options and kernel options. `root` is the whole clap tree.
 pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Result<Expanded, clap::Error> {
     let options: Vec<_> = given.iter().flat_map(|list| split(config::typed(list))).collect();
     let remount = options.iter().any(|option| option == "remount");
@@ -97,7 +97,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
         let kernel = KERNEL.iter().find(|(kernel, _)| *kernel == name && value.is_none());
         if let Some((kernel, opposite)) = kernel {
             expanded.kernel_options.retain(|o| o != opposite && o != kernel);
-            // Writable and asynchronous is what a mount is anyway.
+            // `rw` and `async` are the defaults, so they only cancel their opposites.
             if !matches!(*kernel, "rw" | "async") {
                 expanded.kernel_options.push((*kernel).to_owned());
             }
@@ -105,7 +105,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
             if takes_value && value.is_none() {
                 return Err(usage(root, &format!("the option {name} in -o has no value ({name}=...)")));
             }
-            // mount(8) lets a mode follow it.
+            // mount(8) allows `x-mount.mkdir=MODE`. The mode is ignored.
             let value = value.filter(|_| takes_value || name != "x-mount.mkdir");
             let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
             expanded.long_options.push(typed.into());
@@ -122,7 +122,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
     Ok(expanded)
 }
 
-/// Options that people expect of `mount`, each with what to use instead.
+/// Options that `fencefs mount` lacks but users tend to try, each with what to use instead.
 const EXPECTED: [(&str, &str); 7] = [
     ("--daemon", "fencefs mount goes to the background by default"),
     ("--quota", STORE_QUOTA),
@@ -166,8 +166,8 @@ fn takes_value(root: &clap::Command, long: &str) -> Option<bool> {
     (table::of(long).reach != Reach::Typed).then(|| arg.get_action().takes_values())
 }
 
-/// Splits at commas; `\,` is a comma within a value, and so is one in a value that is all in quotes. Empty options are
-/// nothing.
+/// Splits a list of options at its commas, and drops empty options. A comma stays in a value if it is written `\,`, or if
+/// the whole value is in quotes.
 fn split(list: &str) -> Vec<String> {
     let mut options = vec![String::new()];
     let mut rest = list;
@@ -191,7 +191,7 @@ fn split(list: &str) -> Vec<String> {
     options
 }
 
-/// What is in the quotes that a text begins with, and what follows them, where an option ends there.
+/// Splits `"VALUE",REST` into `VALUE` and `,REST`. Returns `None` unless the quotes enclose the option's whole value.
 fn quoted(text: &str) -> Option<(&str, &str)> {
     let (value, after) = text.strip_prefix('"')?.split_once('"')?;
     (after.is_empty() || after.starts_with(',')).then_some((value, after))

@@ -6,7 +6,6 @@ use clap::ArgMatches;
 
 use crate::os::privileges::is_root;
 
-/// A named set of options.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cli::mount) enum Preset {
     Engines,

@@ -14,7 +14,7 @@ use crate::cli::mount::args::{self, WatchdogLimit};
 use crate::config;
 use crate::supervision::state::Options;
 
-/// Tells a daemon that its mountpoint is sealed.
+/// The argument that tells a daemon that its mountpoint is sealed.
 pub(in crate::cli::mount) const SEALED: &str = "--options=seal-mountpoint";
 
 /// The arguments of the daemon: `mount STORE MOUNTPOINT` first, so that `pgrep -f` finds it, then the same options.
@@ -37,7 +37,7 @@ pub(in crate::cli) fn daemon_argv(
     argv
 }
 
-/// The words that pass an option on, if it was given.
+/// The words that pass the option `arg` on to the daemon. There are none unless it was given and is one that is forwarded.
 fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     let id = arg.get_id().as_str();
     let long = arg.get_long().filter(|long| table::of(long).reach > Reach::Command);
@@ -65,7 +65,7 @@ fn joined(prefix: &str, rest: impl AsRef<OsStr>) -> OsString {
     [OsStr::new(prefix), rest.as_ref()].into_iter().collect()
 }
 
-/// Sorts `argv`, a result of [`daemon_argv`], for a supervisor.
+/// Splits `argv`, a result of [`daemon_argv`], into the supervisor's own options and the arguments that it passes on.
 pub(in crate::cli::mount) fn supervised(argv: &[OsString]) -> Options {
     let (place, words) = argv.split_at(argv.len().min(3));
     let is_daemons =

@@ -8,16 +8,16 @@ use self::Shown::{Everybody, Host, Nobody};
 use crate::cli::mount::args::MountArgs;
 use crate::config::Passthrough;
 
-/// How far an option is forwarded.
+/// How far an option is forwarded, from the mount command through the supervisor to the daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli::mount) enum Reach {
-    /// It is not forwarded, and `-o` cannot name it.
+    /// The option is not forwarded, and `-o` cannot name it.
     Typed,
-    /// It is not forwarded, since it only selects or cancels other options.
+    /// The option is not forwarded, since it only selects or cancels other options.
     Command,
-    /// The supervisor removes it from its daemon's arguments.
+    /// The option reaches the supervisor, which removes it from its daemon's arguments.
     Supervisor,
-    /// The supervisor removes it too, but a copy in `-o` reaches the daemon, for its status.
+    /// Like `Supervisor`, but a copy of the option in `-o` reaches the daemon, for its status.
     Both,
     Daemon,
 }
@@ -27,11 +27,11 @@ pub(in crate::cli::mount) enum Reach {
 pub(in crate::cli::mount) enum Reload {
     /// The option has no effect on a running mount.
     Ignored,
-    /// The reloading command acts on it, under any supervisor.
+    /// The reloading command itself acts on the option, whatever the supervisor's version.
     ByCommand,
-    /// The new daemon applies it.
+    /// The new daemon applies the option's new value.
     Changes,
-    /// It is fixed when the kernel mounts. This has its name for people, and tells whether the old and the new value differ.
+    /// The option cannot change while mounted. The fields are its name for messages, and a test for a changed value.
     Fixed(&'static str, fn(&MountArgs, &MountArgs) -> bool),
 }
 
@@ -39,7 +39,7 @@ pub(in crate::cli::mount) enum Reload {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli::mount) enum Shown {
     Nobody,
-    /// Tenants do not, since it has the host's paths or addresses, or other tenants' names.
+    /// Tenants do not see the option, since it has the host's paths or addresses, or other tenants' names.
     Host,
     Everybody,
 }
@@ -48,7 +48,7 @@ const KERNEL: Reload = Fixed("--read-only or an option such as -o noexec", |old,
     let lacks = |a: &MountArgs, b: &MountArgs| a.kernel_options.iter().any(|o| !b.kernel_options.contains(o));
     lacks(old, new) || lacks(new, old)
 });
-/// Only root reloads, and root's mounts allow others by default.
+/// The rule for `--allow-other`. Only root reloads, and its mounts allow others by default, so only the negation matters.
 const OTHERS: Reload = Fixed("--allow-other", |old, new| old.no_allow_other != new.no_allow_other);
 
 fn copies(args: &MountArgs) -> bool {
@@ -113,7 +113,7 @@ pub(in crate::cli::mount) fn of_word(word: impl AsRef<OsStr>) -> Row {
     }
 }
 
-/// The first option that differs and cannot change. The table's order decides which one is named.
+/// The name of the first option in the table that differs between `old` and `new`, but that a reload cannot change.
 pub(in crate::cli::mount) fn changed_for_good(old: &MountArgs, new: &MountArgs) -> Option<&'static str> {
     OPTIONS.iter().find_map(|(_, _, reload, _)| match reload {
         Fixed(name, differs) if differs(old, new) => Some(*name),

@@ -40,7 +40,7 @@ impl InPlace {
         let installed = PathBuf::from(std::env::args_os().next().unwrap_or_default());
         let parsed = crate::cli::parse_mount([vec![installed.clone().into()], argv].concat());
         let Ok((args, _)) = parsed else { return Ok(Answer::NeedsHandOver) };
-        // Only a start reads these files.
+        // Only a new daemon can pick up a new program, coordinator's file, log file or attached directory.
         let has_same_files = is_same_file(installed, OWN_PROGRAM)
             && args.coordinator(&mut None).is_ok_and(|coordinator| coordinator == self.coordinator)
             && !reporter.has_lost_log_file()

@@ -28,7 +28,7 @@ pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
     Ok(Some(file))
 }
 
-/// Like [`read`], for the mount command. Refuses a file in the mount, for which a starting daemon would wait for itself.
+/// Like [`read`], for the mount command. Refuses a file inside the mount, on which a starting daemon would deadlock.
 pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> {
     if let Some(path) = args.tenants.as_ref().and_then(|path| path.canonicalize().ok())
         && mountpoint::resolve(&args.mountpoint).is_ok_and(|mountpoint| path.starts_with(mountpoint))
@@ -43,7 +43,7 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
     Ok(file)
 }
 
-/// If the file was applied to a stand-in, keeps it there for the store.
+/// If the tenants file was applied to a stand-in, saves it there, so that it is applied to the real store later.
 fn keep_for_store(applied_to: &Store, file: &TenantsFile) {
     let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of(std::process::id())).flatten();
     if let Some(Err(e)) = dir.map(|dir| dir.keep_tenants(&file.text)) {
@@ -51,21 +51,21 @@ fn keep_for_store(applied_to: &Store, file: &TenantsFile) {
     }
 }
 
-/// The file that a starting daemon has yet to apply.
+/// The tenants file that a starting daemon has yet to apply.
 pub(super) struct PendingTenants {
     file: Result<Option<TenantsFile>>,
-    /// `None` under a supervisor of version 0.3, which does not tell a reload from a restart. The mount must survive the latter.
+    /// Whether this start must apply the file. `None` under a supervisor of version 0.3, where a mistake is not fatal.
     applies: Option<bool>,
-    /// Whether the mount goes on with its old daemon if this one fails.
+    /// Whether the store has served this mount before, so that the mount keeps its old settings if this daemon fails.
     continues_mount: bool,
-    /// The stand-in that this daemon follows.
+    /// The stand-in that served before this daemon, if there was one.
     stand_in: Option<StandInDir>,
-    /// The file is in force, but the store has not got it.
+    /// The tenants file is in force, but has not been applied to this store yet.
     is_owed: bool,
 }
 
 impl PendingTenants {
-    /// A text `in_force` takes the place of the file. It is set to the text that this daemon uses.
+    /// Reads the tenants file, or uses the text `in_force` in its place. Afterwards `in_force` has the text that was used.
     pub(super) fn of_daemon(
         args: &MountArgs,
         continues_mount: bool,
@@ -86,12 +86,12 @@ impl PendingTenants {
         PendingTenants { file, applies, continues_mount, stand_in, is_owed }
     }
 
-    /// Notes that the store is another one than the last, as after a drive's replacement.
+    /// Notes that the store is not the one that served last, as after a drive's replacement, and so needs the tenants file.
     pub(super) fn note_new_store(&mut self) {
         self.is_owed = true;
     }
 
-    /// Only the first call does anything. `lacks_settings` says that `store` is a stand-in which knows nothing of the real one.
+    /// Applies the file, if needed, at the first call. `lacks_settings` says that `store` is a stand-in without an outline.
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
@@ -102,7 +102,7 @@ impl PendingTenants {
             return Ok(());
         }
         let declare = |file: TenantsFile| {
-            // A refusal harms nobody while the mount can go on. A new mount must serve the tenants that do fit.
+            // Refuse oversized reserves only if the mount can go on. A new mount must serve the tenants that do fit.
             if self.continues_mount {
                 store.tenants().check_declared_reserves(&file)?;
             }
