@@ -60,7 +60,7 @@ pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
 }
 
 /// A callback that receives the phase and the count of a daemon's progress.
-pub(crate) type Tell<'a> = &'a mut dyn FnMut(&str, u64);
+pub(crate) type OnProgress<'a> = &'a mut dyn FnMut(&str, u64);
 
 /// A time limit for a process that waits for a daemon. It restarts whenever the store's progress note changes.
 pub(crate) struct StallLimit {
@@ -77,7 +77,7 @@ impl StallLimit {
     }
 
     /// Whether the limit has passed without progress. Passes any new progress to `tell`.
-    pub(crate) fn is_over(&mut self, tell: Tell) -> bool {
+    pub(crate) fn is_over(&mut self, tell: OnProgress) -> bool {
         let note = read(&self.lock);
         if note != self.note {
             note.iter().for_each(|(phase, count)| tell(phase, *count));

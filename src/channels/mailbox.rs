@@ -44,7 +44,7 @@ impl Mailbox {
     }
 
     /// Opens the mailbox of a process. A supervisor before version 0.3 has none, nor has a daemon before 0.5.
-    pub(crate) fn of(owner: u32) -> Option<Mailbox> {
+    pub(crate) fn of_process(owner: u32) -> Option<Mailbox> {
         memory::find(owner, &name(owner)).map(Mailbox)
     }
 

@@ -50,7 +50,7 @@ impl RunningMark {
     }
 
     /// Tells a guard whether its daemon ended without dropping the mark, by a kill or a crash.
-    pub(crate) fn is_left() -> bool {
+    pub(crate) fn shows_crash() -> bool {
         rustix::fs::fstat(std::io::stdout()).is_ok_and(|mark| mark.st_size > 0)
     }
 }

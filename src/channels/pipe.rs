@@ -22,14 +22,14 @@ use crate::error::{Error, Kind, Result};
 use crate::printable::one_line;
 
 /// The daemon's end of the pipe, through which it reports to its parent: the supervisor or the mount command.
-pub(crate) struct Ready {
+pub(crate) struct ParentPipe {
     /// A supervisor takes the closing of the pipe for the daemon's exit, so the pipe stays open.
     pipe: File,
     /// True until the parent has been told that the mount is live.
     is_waiting: AtomicBool,
 }
 
-impl Ready {
+impl ParentPipe {
     /// Takes the pipe off stdout, so that nothing else writes to it and no child inherits it. Call it on the main thread.
     /// Until the mount is live, the daemon gets SIGTERM when its parent dies. Otherwise it might wait for long with the
     /// store locked, and nobody would know of it.
@@ -38,7 +38,7 @@ impl Ready {
         let failed = |e| Error::os("cannot open the pipe to the mount command", e);
         let pipe = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
         rustix::stdio::dup2_stdout(dev_null()?).map_err(|e| failed(e.into()))?;
-        Ok(Ready { pipe: pipe.into(), is_waiting: true.into() })
+        Ok(ParentPipe { pipe: pipe.into(), is_waiting: true.into() })
     }
 
     /// Whether the parent is still waiting to hear that the mount is live.
@@ -51,7 +51,7 @@ impl Ready {
         (&self.pipe).write_all(format!("{}\n", one_line(line)).as_bytes())
     }
 
-    /// Reports the progress of a long step. A failed write is ignored: [`Ready::live`] finds out if the parent is gone.
+    /// Reports the progress of a long step. A failed write is ignored: [`ParentPipe::live`] finds out if the parent is gone.
     pub(crate) fn progress(&self, phase: &str, count: u64) {
         drop(self.say(&format!("progress {phase} {count}")));
     }
@@ -153,7 +153,7 @@ pub(crate) fn lines(pipe: impl Read) -> impl Iterator<Item = Line> {
 }
 
 /// Reads until the daemon reports success or an error, and passes its progress to `tell`. Returns `None` if it exits first.
-pub(crate) fn outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
+pub(crate) fn read_outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
     for line in lines(pipe) {
         match line {
             Line::Ready => return Some(Ok(())),
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn the_daemon_is_heard() {
-        let heard = |said: &str| outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
+        let heard = |said: &str| read_outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
         assert_eq!(heard("progress scan 1\nready\n"), Some(Ok(())));
         assert_eq!(heard("progress scan 1\nprogress x\nnoise\n"), None);
         assert_eq!(heard("error: cannot open store /s: no\n"), Some(Err("cannot open store /s: no".into())));

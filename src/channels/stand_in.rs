@@ -41,7 +41,7 @@ impl StandInDir {
     }
 
     /// Opens the stand-in directory that the process `pid` has open, if it has one.
-    pub(crate) fn of(pid: u32) -> Option<StandInDir> {
+    pub(crate) fn of_process(pid: u32) -> Option<StandInDir> {
         let number = other_process::descriptor_number(pid, Path::new(PATH))?;
         rustix::fs::open(format!("/proc/{pid}/fd/{number}"), FLAGS, Mode::empty()).ok().map(StandInDir)
     }

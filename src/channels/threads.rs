@@ -14,19 +14,19 @@ pub(crate) const SWEEP: &str = "fencefs-sweep";
 /// The name of the thread that cuts off the open descriptors of a discarded value.
 pub(crate) const CUT_OFF: &str = "fencefs-cut-off";
 /// The threads that can wait for the daemon's own mount.
-const CALLERS: [&str; 3] = [LEAVE, SWEEP, CUT_OFF];
+const OWN_MOUNT_CALLERS: [&str; 3] = [LEAVE, SWEEP, CUT_OFF];
 
 /// Whether a thread of the daemon `pid` is blocked on the disk, as in a long sync.
-pub(crate) fn wait_for_disk(pid: u32) -> bool {
-    blocked_threads(pid).iter().any(|name| name != HELD_THREADS && !CALLERS.contains(&name.as_str()))
+pub(crate) fn any_waits_for_disk(pid: u32) -> bool {
+    blocked_threads(pid).iter().any(|name| name != HELD_THREADS && !OWN_MOUNT_CALLERS.contains(&name.as_str()))
 }
 
 /// Whether a thread of the daemon `pid` is blocked in a call on that daemon's own mount.
-pub(crate) fn wait_for_own_mount(pid: u32) -> bool {
-    blocked_threads(pid).iter().any(|name| CALLERS.contains(&name.as_str()))
+pub(crate) fn any_waits_for_own_mount(pid: u32) -> bool {
+    blocked_threads(pid).iter().any(|name| OWN_MOUNT_CALLERS.contains(&name.as_str()))
 }
 
 /// Whether the daemon has died, and only threads are left that end once the next daemon answers.
-pub(crate) fn are_held(pid: u32) -> bool {
+pub(crate) fn only_blocked_ones_remain(pid: u32) -> bool {
     process::is_held(pid, HELD_THREADS)
 }

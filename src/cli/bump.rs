@@ -19,7 +19,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::print;
-use super::shared::coordinator::{self, WordsParser};
+use super::shared::coordinator::{self, CoordinatorParser};
 use crate::config::{Coordinator, CoordinatorWords};
 use crate::control::removals::bump_at;
 use crate::error::{Error, Kind, Result};
@@ -28,7 +28,7 @@ use crate::error::{Error, Kind, Result};
 #[derive(Debug, Args)]
 pub(super) struct BumpArgs {
     /// The fleet's etcd address: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
-    #[arg(long, value_parser = WordsParser, value_name = "LEDGER", required_unless_present = "coordinator_file")]
+    #[arg(long, value_parser = CoordinatorParser, value_name = "LEDGER", required_unless_present = "coordinator_file")]
     coordinator: Option<CoordinatorWords>,
     /// Read the etcd address and credentials from this file, which has the format that
     /// `fencefs mount --coordinator-file` takes

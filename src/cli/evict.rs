@@ -19,7 +19,7 @@ pub(super) struct EvictArgs {
     mountpoint: PathBuf,
     /// The share of the quota that may stay in use, such as 50 or 50%. With 0, every key that can be evicted
     /// is evicted
-    #[arg(value_name = "PERCENT", value_parser = share)]
+    #[arg(value_name = "PERCENT", value_parser = parse_share)]
     to: u8,
     /// Print the result as one JSON object
     #[arg(long)]
@@ -36,7 +36,7 @@ struct Evicted {
     note: Option<String>,
 }
 
-fn share(text: &str) -> Result<u8> {
+fn parse_share(text: &str) -> Result<u8> {
     let refusal = |_| Error::new(Kind::Invalid, "give a percentage of the quota from 0 to 100, such as 50%");
     match config::typed(text) {
         "0" | "0%" => Ok(0),
@@ -48,11 +48,11 @@ pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
     let line = format!("evict to={}", args.to);
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line)?;
     reply.stop_if_refused("cannot evict", args.json)?;
-    Ok(print(if args.json { reply.json_line() } else { human(&reply) })?)
+    Ok(print(if args.json { reply.json_line() } else { human_readable(&reply) })?)
 }
 
 /// The result for people, such as `3 keys evicted: 1 GiB of 2 GiB is used`, with the reason if the target was not reached.
-fn human(reply: &Evicted) -> String {
+fn human_readable(reply: &Evicted) -> String {
     let used = format_size(reply.used_bytes);
     let quota = format_size(reply.quota_bytes);
     let note = text_of(&reply.note).map_or(String::new(), |note| format!(" ({note})"));
@@ -66,14 +66,14 @@ mod tests {
 
     #[test]
     fn shares_are_percents_and_nothing() {
-        assert_eq!([share("0").unwrap(), share("0%").unwrap(), share("50%").unwrap()], [0, 0, 50]);
-        assert_refused(share("101"), "from 0 to 100");
-        assert_refused(share("half"), "from 0 to 100");
+        assert_eq!([parse_share("0").unwrap(), parse_share("0%").unwrap(), parse_share("50%").unwrap()], [0, 0, 50]);
+        assert_refused(parse_share("101"), "from 0 to 100");
+        assert_refused(parse_share("half"), "from 0 to 100");
     }
 
     #[test]
     fn what_stays_is_said_with_its_reason() {
-        let told = |text| human(&serde_json::from_str(text).unwrap());
+        let told = |text| human_readable(&serde_json::from_str(text).unwrap());
         let done = r#"{"ok":true,"evicted":3,"used_bytes":1024,"quota_bytes":2048,"reached":true}"#;
         assert_eq!(told(done), "3 keys evicted: 1 KiB of 2 KiB is used\n");
         let less = r#"{"ok":true,"evicted":0,"used_bytes":2048,"quota_bytes":2048,"note":"it is pinned"}"#;

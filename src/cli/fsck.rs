@@ -104,9 +104,9 @@ pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
     let mut findings = findings.into_inner();
     findings.sort_by(|a, b| a.path.cmp(&b.path));
     print(if args.json {
-        format!("{}\n", object(&args.store.to_string_lossy(), options, &summary, &findings))
+        format!("{}\n", to_json(&args.store.to_string_lossy(), options, &summary, &findings))
     } else {
-        human(options, &summary, &findings)
+        human_readable(options, &summary, &findings)
     })?;
     match (summary.left(), summary.repaired) {
         (0, 0) => Ok(()),
@@ -138,7 +138,7 @@ fn severity(finding: &FsckFinding) -> &'static str {
     if finding.what.is_error() { "error" } else { "warning" }
 }
 
-fn object(store: &str, options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) -> Value {
+fn to_json(store: &str, options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) -> Value {
     let entry = |f: &FsckFinding| {
         let key = f.key.as_ref().map(|k| k.as_bytes());
         json!({
@@ -168,7 +168,7 @@ fn object(store: &str, options: FsckOptions, summary: &FsckSummary, findings: &[
     })
 }
 
-fn human(options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) -> String {
+fn human_readable(options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) -> String {
     let mut text = String::new();
     for f in findings {
         let owner = f.tenant.as_ref().zip(f.key.as_ref());
@@ -211,15 +211,15 @@ mod tests {
         let unread = FsckFinding { what: FsckIssue::Unreadable, repaired: false, ..finding.clone() };
         let summary = FsckSummary { records: 3, errors: 2, repaired: 1, ..FsckSummary::default() };
         let options = FsckOptions { repair: false, verify_data: true };
-        let text = human(options, &summary, std::slice::from_ref(&finding));
+        let text = human_readable(options, &summary, std::slice::from_ref(&finding));
         assert!(text.starts_with(
             "error: record: data/t/default/0/ab/cd/x (tenant default, key a/\\xffb): its length is not; what was \
              published; repaired\n3 records, 2 errors, 1 repaired, 1 left, 0 warnings\n"
         ), "{text}");
         assert!(text.ends_with("repair with --repair\n"));
-        let text = human(options, &summary, &[unread]);
+        let text = human_readable(options, &summary, &[unread]);
         assert!(!text.contains("--repair"), "nothing repairs what cannot be read: {text}");
-        let json = object("/s", options, &summary, &[finding]);
+        let json = to_json("/s", options, &summary, &[finding]);
         assert_eq!((json["clean"].as_bool(), json["left"].as_u64()), (Some(false), Some(1)));
         assert_eq!(json["findings"][0]["kind"], "record");
         assert_eq!(json["findings"][0]["key_hex"], "612fff62");

@@ -85,7 +85,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use serde_json::{Value, json};
 
 use super::mount::args::QuotaArgs;
-use super::shared::coordinator::{self, WordsParser};
+use super::shared::coordinator::{self, CoordinatorParser};
 use super::shared::progress::Progress;
 use super::shared::values::OneOf;
 use super::shared::{closing, mountpoint};
@@ -124,7 +124,7 @@ pub(super) struct ImportArgs {
     checksum: Checksum,
     /// If the store is part of a fleet, the fleet's etcd address, in the form that
     /// `fencefs mount --coordinator` takes
-    #[arg(long, value_parser = WordsParser, value_name = "LEDGER")]
+    #[arg(long, value_parser = CoordinatorParser, value_name = "LEDGER")]
     coordinator: Option<CoordinatorWords>,
     /// Read the etcd address and credentials from this file, which has the format that
     /// `fencefs mount --coordinator-file` takes
@@ -177,7 +177,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     drop(shown);
     let summary = imported?;
     closed?;
-    print(if args.json { format!("{}\n", object(args, &sources.top, &summary)) } else { human(&summary) })?;
+    print(if args.json { format!("{}\n", to_json(args, &sources.top, &summary)) } else { human_readable(&summary) })?;
     if summary.left() == 0 { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
@@ -194,7 +194,7 @@ fn keep_apart(store: &Path, fsdir: &Path) -> Result<()> {
     Err(Error::new(Kind::Invalid, format!("{why}; {cure}")))
 }
 
-fn object(args: &ImportArgs, tree: &Tree, summary: &ImportSummary) -> Value {
+fn to_json(args: &ImportArgs, tree: &Tree, summary: &ImportSummary) -> Value {
     let entry = |f: &ImportFinding| {
         let key = f.owner.as_ref().map(|(_, key)| key.as_bytes());
         json!({
@@ -223,7 +223,7 @@ fn object(args: &ImportArgs, tree: &Tree, summary: &ImportSummary) -> Value {
     })
 }
 
-fn human(summary: &ImportSummary) -> String {
+fn human_readable(summary: &ImportSummary) -> String {
     let mut text = String::new();
     for ImportFinding { path, at, owner, what } in &summary.findings {
         let at = at.map_or(String::new(), |at| format!(" at byte {at}"));
@@ -284,7 +284,7 @@ mod tests {
             ..ImportSummary::default()
         };
         assert_eq!(
-            human(&summary),
+            human_readable(&summary),
             "differs: j/p/x (tenant default, key a/\\xffb): the store has a different value for its key, and keeps that\n\
              symlink: line\\n: it is a symbolic link\n\
              3 imported (12 bytes), 2 already there, 1 differing, 1 rejected\n\

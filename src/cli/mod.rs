@@ -179,7 +179,7 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     let mut kernel_options = Vec::new();
     let mut remount = false;
     if let Some(("mount", mount)) = matches.subcommand() {
-        let expanded = fstab::expand(&mut root, fstab::given(mount))?;
+        let expanded = fstab::expand(&mut root, fstab::option_lists(mount))?;
         (kernel_options, remount) = (expanded.kernel_options, expanded.remount);
         argv.splice(2..2, expanded.long_options);
         matches = root.try_get_matches_from_mut(&argv)?;

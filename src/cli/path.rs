@@ -53,7 +53,7 @@ pub(super) fn run(args: &PathArgs) -> Result<()> {
     let store = store_behind(&args.store).unwrap_or_else(|| args.store.clone());
     let shards = shards(&store)?;
     let places = RecordPlaces::of(&args.tenant, &key, epoch(&store, &args.tenant)?, shards);
-    print(if args.json { places.json(&args.tenant, &key) } else { places.human() })
+    print(if args.json { places.json(&args.tenant, &key) } else { places.human_readable() })
 }
 
 /// The store of the fencefs mount that `path` is in, if this process can read that store.
@@ -109,7 +109,7 @@ impl RecordPlaces {
         }
     }
 
-    fn human(&self) -> String {
+    fn human_readable(&self) -> String {
         let note = if self.legacy_fits { "" } else { "  (too long: no file can have this name)" };
         let legacy = printable(&self.legacy);
         format!(

@@ -59,10 +59,10 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
     let mut relay = start(files)?;
     let mut outcome = Ok(());
     for (n, file) in files.iter().enumerate() {
-        if relay.is_behind() {
+        if relay.has_overdue_answer() {
             relay = start(&files[n..])?;
         }
-        let said = relay.hear(ANSWER_WAIT, file);
+        let said = relay.receive(ANSWER_WAIT, file);
         let errno = said.as_ref().ok().and_then(|said| said.as_ref().err()?.raw_os_error());
         if task == Task::Retain && errno == Some(libc::EDQUOT) {
             let sentence = format!(
@@ -96,7 +96,7 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     for path in paths {
         let what = format!("cannot list the pins in {}", path.display());
         loop {
-            let (kind, why) = match relay.hear(ANSWER_WAIT, path)? {
+            let (kind, why) = match relay.receive(ANSWER_WAIT, path)? {
                 Ok(Value::Array(files)) => {
                     let files = files.iter().filter_map(Value::as_str);
                     print(files.map(|file| format!("{}\n", printable::line(file))).collect::<String>())?;

@@ -109,7 +109,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
     let sets = args.size.is_some() || sets_tenant;
     let doing = if sets { "cannot set the quota" } else { "cannot show the quota" };
     reply.stop_if_refused(doing, args.json)?;
-    print(if args.json { reply.json_line() } else { human(&reply) })?;
+    print(if args.json { reply.json_line() } else { human_readable(&reply) })?;
     warn_of_declared(args, &reply);
     if let (Some(Limit(Some(DiskAmount::Bytes(bytes)))), Some(_)) = (args.size, &reply.tenant)
         && let Some(store) = store_quota(args).filter(|store| *store < bytes)
@@ -183,7 +183,7 @@ fn never_evicts(reply: &Limits) -> bool {
 }
 
 /// The result for people, such as `tenant a: quota 1 GiB, 512 MiB used`.
-fn human(reply: &Limits) -> String {
+fn human_readable(reply: &Limits) -> String {
     let whose = reply.tenant.as_ref().map_or("store".to_owned(), |tenant| format!("tenant {tenant}"));
     let quota = reply.quota_bytes.map_or("no quota".to_owned(), |n| format!("quota {}", format_size(n)));
     let share = reply.quota_percent.map_or(String::new(), |n| format!("; the quota is {n} % of the disk"));

@@ -105,14 +105,14 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
     let waited = if args.no_wait { Ok(asked.clone()) } else { wait(&asked, &scope, args) };
     let last = match waited {
         Ok(last) => last,
-        Err(e) => return lost(asked, e, args),
+        Err(e) => return report_lost_daemon(asked, e, args),
     };
-    let last = last.with(&asked, ["repeated", "note"])?;
-    print(if args.json { last.json_line() } else { format!("{}\n", human(&last)) })?;
+    let last = last.with_members_of(&asked, ["repeated", "note"])?;
+    print(if args.json { last.json_line() } else { format!("{}\n", human_readable(&last)) })?;
     if args.no_wait || last.state == "complete" {
         return Ok(());
     }
-    complain(&unfinished(&last, args));
+    complain(&unfinished_message(&last, args));
     last.awaited(table::now_ms()).iter().for_each(|what| complain(what));
     let root = LazyCell::new(|| root_for_advice(&args.mountpoint));
     for cure in last.cures(&root) {
@@ -127,7 +127,7 @@ fn progress_of<'a>(scope: &'a str, args: &'a RemoveAllArgs) -> DaemonProgress<'a
 }
 
 /// The message for a request that is not complete when this command stops waiting. It says that the removal continues.
-fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
+fn unfinished_message(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
     let waited = match args.timeout {
         Some(Duration::ZERO) => String::new(),
         Some(timeout) => format!(" after {timeout:?}"),
@@ -143,7 +143,7 @@ fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
 }
 
 /// Reports that the daemon died, or stopped answering, after it had accepted the request.
-fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), Stop> {
+fn report_lost_daemon(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), Stop> {
     if e.kind() == Kind::Invalid {
         // This error is a refusal, so the daemon does answer.
         return Err(e.into());
@@ -238,7 +238,7 @@ fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Res
         } else {
             now.check("cannot follow the removal")?;
             if let Some(deleted @ 1..) = now.deleted_records {
-                progress.shown.update(Phase::Deleting.name(), deleted);
+                progress.progress_line.update(Phase::Deleting.name(), deleted);
             }
             if is_at_work && progress.advances() || args.timeout.is_none() && has_advanced(&last, &now) {
                 since = Instant::now();
@@ -264,7 +264,7 @@ fn has_advanced(last: &RemovalRequest, now: &RemovalRequest) -> bool {
 }
 
 /// The result for people, such as `generation 7, tenant a: complete`.
-pub(super) fn human(request: &RemovalRequest) -> String {
+pub(super) fn human_readable(request: &RemovalRequest) -> String {
     let scope = request.tenant.as_ref().map_or("all tenants".to_owned(), |tenant| format!("tenant {tenant}"));
     let mode = if request.mode == "logical" { ", logical" } else { "" };
     let note = request.note.as_ref().map_or(String::new(), |note| format!(" ({note})"));
@@ -304,13 +304,13 @@ mod tests {
             ..args(Some("x"), Some("a"), false)
         };
         let last = |text: &str| Reply::<RemovalRequest>::parse(text).unwrap();
-        let said = unfinished(&last(r#"{"ok":true,"generation":7,"id":"x","state":"removing"}"#), &args);
+        let said = unfinished_message(&last(r#"{"ok":true,"generation":7,"id":"x","state":"removing"}"#), &args);
         assert!(said.starts_with("request 7 (id x) is durable, and not complete after 2s"), "{said}");
         assert!(
             said.contains("fencefs requests /mnt/cache") && said.contains("fencefs retry /mnt/cache"),
             "{said}"
         );
-        let said = unfinished(&last(r#"{"ok":true,"generation":7,"id":null,"state":"failed"}"#), &args);
+        let said = unfinished_message(&last(r#"{"ok":true,"generation":7,"id":null,"state":"failed"}"#), &args);
         assert!(said.starts_with("request 7 is durable"), "{said}");
     }
 

@@ -35,7 +35,7 @@ pub(super) fn run(args: &RequestsArgs) -> Result<()> {
     if args.json {
         return print(text);
     }
-    print(human(&text, now_ms())?)?;
+    print(human_readable(&text, now_ms())?)?;
     let root = LazyCell::new(|| root_for_advice(&args.mountpoint));
     let requests = text.lines().filter_map(|line| serde_json::from_str::<RemovalRequest>(line).ok());
     let cures: BTreeSet<String> = requests.flat_map(|request| request.cures(&root)).collect();
@@ -45,7 +45,7 @@ pub(super) fn run(args: &RequestsArgs) -> Result<()> {
     Ok(())
 }
 
-fn human(text: &str, now_ms: u64) -> Result<String> {
+fn human_readable(text: &str, now_ms: u64) -> Result<String> {
     let mut rows = vec![["GENERATION", "SCOPE", "MODE", "STATE", "ACKED", "LAST ERROR"].map(str::to_owned)];
     let mut waits = vec![String::new()];
     for line in text.lines() {
@@ -80,13 +80,13 @@ mod tests {
     #[test]
     fn a_row_a_request() {
         let line = r#"{"generation":7,"scope":"tenant","tenant":"a","mode":"physical","state":"failed","targets":["x"],"acked":[],"last_error":"cannot\nremove\u202e"}"#;
-        let shown = human(&format!("{line}\n"), 0).unwrap();
+        let shown = human_readable(&format!("{line}\n"), 0).unwrap();
         assert_eq!(shown.lines().count(), 2);
         assert!(
             shown.ends_with("7           tenant a  physical  failed  0/1    cannot; remove\\u202e\n"),
             "{shown}"
         );
-        assert_eq!(human("", 0).unwrap(), "no removal requests\n");
+        assert_eq!(human_readable("", 0).unwrap(), "no removal requests\n");
     }
 
     #[test]
@@ -95,7 +95,7 @@ mod tests {
             "targets":["a","b","c","d"],"acked":["a"],"retired":["d"],"waits_for":[
             {"storage":"b","host":"h2","state":"absent","last_contact_ms":1000},
             {"storage":"c","host":"h3","state":"present","last_contact_ms":9000}]}"#;
-        let shown = human(&line.replace('\n', " "), 1_000 + 150_000).unwrap();
+        let shown = human_readable(&line.replace('\n', " "), 1_000 + 150_000).unwrap();
         let lines: Vec<_> = shown.lines().skip(1).map(str::trim).collect();
         assert_eq!(
             lines,
@@ -107,6 +107,6 @@ mod tests {
         );
         let many: Vec<String> = (0..10).map(|n| format!(r#"{{"storage":"{n}","host":"h"}}"#)).collect();
         let line = format!(r#"{{"generation":7,"state":"pending","waits_for":[{}]}}"#, many.join(","));
-        assert!(human(&line, 0).unwrap().ends_with("and for 2 more\n"));
+        assert!(human_readable(&line, 0).unwrap().ends_with("and for 2 more\n"));
     }
 }

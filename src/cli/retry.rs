@@ -41,12 +41,12 @@ pub(super) fn run(args: &RetryArgs) -> Result<(), Stop> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line)?;
     reply.stop_if_refused("cannot retry", args.json)?;
-    Ok(print(if args.json { reply.json_line() } else { told(&reply, args) })?)
+    Ok(print(if args.json { reply.json_line() } else { human_readable(&reply, args) })?)
 }
 
-fn told(reply: &Retried, args: &RetryArgs) -> String {
+fn human_readable(reply: &Retried, args: &RetryArgs) -> String {
     match args.generation {
-        Some(_) => format!("{}\n", remove_all::human(&reply.request)),
+        Some(_) => format!("{}\n", remove_all::human_readable(&reply.request)),
         None if reply.retried == Some(0) => {
             "no removal has failed, so there is nothing to retry\n".to_owned()
         }

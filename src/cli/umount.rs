@@ -73,7 +73,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
     // Leave the working directory. If it was inherited from a shell inside the mount, it would keep the mount busy.
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
     let mounts = mountinfo::read()?;
-    let mount = ours(&mounts, &place)?;
+    let mount = fencefs_mount_at(&mounts, &place)?;
     // `--lazy` asks no daemon, since it is the way out if the daemon does not answer. A dead mount is only detached too:
     // its daemon will not close the store, and the user needs no error to say so.
     if args.lazy || mountpoint::is_dead(&place)? {
@@ -81,7 +81,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
     }
     refuse_beside_containers(&mounts, mount, args.timeout.unwrap_or_default().max(CONTAINER_WAIT))?;
     // The daemon may have taken long to answer, so check that the same mount is still there.
-    if ours(&mountinfo::read()?, &place)?.id != mount.id {
+    if fencefs_mount_at(&mountinfo::read()?, &place)?.id != mount.id {
         let sentence =
             format!("cannot unmount {}: another filesystem was mounted there meanwhile", place.display());
         return Err(Error::new(Kind::Busy, sentence));
@@ -104,7 +104,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
 pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
-    let awaited = args.first().filter(|_| waits).and_then(|place| ours(&mounts, Path::new(place)).ok());
+    let awaited = args.first().filter(|_| waits).and_then(|place| fencefs_mount_at(&mounts, Path::new(place)).ok());
     let processes = awaited.map(processes_of).unwrap_or_default();
     let mut umount = Command::new("/bin/umount");
     // The path is canonical already. But umount(8) drops its privileges if another user than root passes that option.
@@ -116,7 +116,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     if let Some(mount) = awaited
         && other_mounts(mount)?.is_empty()
     {
-        let volumes = held_as(&mounts, mount, Relation::Volume);
+        let volumes = foreign_mounts_with(&mounts, mount, Relation::Volume);
         if !volumes.is_empty() {
             let by = containers::describe(&volumes);
             complain(&format!("warning: {} is still mounted for {by}", mount.source.display()));
@@ -135,12 +135,12 @@ fn other_mounts(mount: &MountEntry) -> Result<Vec<MountEntry>> {
 }
 
 /// The mounts of the same filesystem in other namespaces that have this relation to `mount`.
-fn held_as(mounts: &[MountEntry], mount: &MountEntry, relation: Relation) -> Vec<ForeignMount> {
-    let mut held = containers::mounts(mounts, &mount.mountpoint);
-    held.retain(|f| {
+fn foreign_mounts_with(mounts: &[MountEntry], mount: &MountEntry, relation: Relation) -> Vec<ForeignMount> {
+    let mut foreign = containers::mounts(mounts, &mount.mountpoint);
+    foreign.retain(|f| {
         f.relation == relation && f.mount.device == mount.device && f.mount.source == mount.source
     });
-    held
+    foreign
 }
 
 /// Refuses the unmount if only containers' volumes would then keep the daemon running. The containers get `wait` to end.
@@ -153,7 +153,7 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry, wait: Dur
     }
     let began = Instant::now();
     loop {
-        let volumes = held_as(mounts, mount, Relation::Volume);
+        let volumes = foreign_mounts_with(mounts, mount, Relation::Volume);
         if volumes.is_empty() {
             return Ok(());
         }
@@ -184,8 +184,8 @@ fn require_closed(
 ) -> Result<()> {
     let at = mount.mountpoint.display();
     let store = mount.source.display();
-    if !closed(&mount.source, timeout)? {
-        let why = match &held_as(mounts, mount, Relation::Inherited)[..] {
+    if !wait_until_closed(&mount.source, timeout)? {
+        let why = match &foreign_mounts_with(mounts, mount, Relation::Inherited)[..] {
             [] => "its disk may be slow, or a container that cannot be seen from here still holds the mount"
                 .to_owned(),
             copies => {
@@ -214,7 +214,7 @@ fn require_closed(
 }
 
 /// The fencefs mount at `place`. If there is none, the error says what `place` is instead.
-fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
+fn fencefs_mount_at<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
     let what = format!("cannot unmount {}", place.display());
     let there = mountinfo::topmost(mounts, place);
     if let Some(mount) = there.filter(|m| m.is_fencefs()) {
@@ -255,10 +255,10 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
-        let mut holders = holders::of(mount.device);
+        let mut holders = holders::of_device(mount.device);
         // Leave this process out. It has only inherited what it has open, and the process that passed it on is listed.
         holders.retain(|holder| holder.pid != std::process::id());
-        let (left_behind, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|h| h.is_left_behind);
+        let (left_behind, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|h| h.is_abandoned_relay);
         feed_deadline =
             feed_deadline.or_else(|| events::end_feed(place, &others).then(|| Instant::now() + FEED_WAIT));
         let is_feed_closing = feed_deadline.is_some_and(|until| Instant::now() < until);
@@ -267,12 +267,12 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
             std::thread::sleep(Duration::from_millis(50));
         } else {
             // Try once more before failing, since the holders may have gone while they were looked for.
-            refusal = Some(busy(place, &others, !left_behind.is_empty()));
+            refusal = Some(busy_error(place, &others, !left_behind.is_empty()));
         }
     }
 }
 
-fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
+fn busy_error(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
     let by = match holders {
         [] if is_asked => {
             "the daemon has not answered an earlier fencefs command, perhaps because its disk hangs"
@@ -292,7 +292,7 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
 
 /// Waits until the store is unlocked, and returns `true` then, or if the lock cannot be seen. Returns `false` after
 /// `timeout`, or without a timeout when the daemon stops making progress.
-fn closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
+fn wait_until_closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
     let began = Instant::now();
     let mut limit = StallLimit::new(store, STALL_WAIT);
     let mut shown = Progress::new();
@@ -317,9 +317,9 @@ mod tests {
     #[test]
     fn only_our_mounts_are_unmounted() {
         let mounts = mountinfo::read().unwrap();
-        assert!(ours(&mounts, Path::new("/proc")).unwrap_err().to_string().contains("not fencefs"));
+        assert!(fencefs_mount_at(&mounts, Path::new("/proc")).unwrap_err().to_string().contains("not fencefs"));
         assert!(
-            ours(&mounts, Path::new("/no/mount")).unwrap_err().to_string().contains("nothing is mounted")
+            fencefs_mount_at(&mounts, Path::new("/no/mount")).unwrap_err().to_string().contains("nothing is mounted")
         );
     }
 
@@ -331,22 +331,22 @@ mod tests {
               92 27 0:65 / /mnt/b rw - fuse.fencefs /srv/disk rw\n",
         );
         for (store, at) in [("/srv/a", "/mnt/a"), ("/srv/disk", "/mnt/b")] {
-            let told = ours(&mounts, Path::new(store)).unwrap_err().to_string();
+            let told = fencefs_mount_at(&mounts, Path::new(store)).unwrap_err().to_string();
             assert!(told.ends_with(&format!("mounted at {at} (fencefs umount {at})")), "{told}");
         }
-        assert_eq!(ours(&mounts, Path::new("/mnt/b")).unwrap().id, 92);
+        assert_eq!(fencefs_mount_at(&mounts, Path::new("/mnt/b")).unwrap().id, 92);
     }
 
     #[test]
     fn a_store_is_closed_when_its_lock_is_free() {
         let dir = tempfile::tempdir().unwrap();
-        let closed = |path: &Path| closed(path, None).unwrap();
-        assert!(closed(dir.path()));
+        let wait_until_closed = |path: &Path| wait_until_closed(path, None).unwrap();
+        assert!(wait_until_closed(dir.path()));
         let lock = File::create(dir.path().join("lock")).unwrap();
-        assert!(closed(dir.path()));
+        assert!(wait_until_closed(dir.path()));
         rustix::fs::flock(&lock, FlockOperation::LockExclusive).unwrap();
         let path = dir.path().to_owned();
-        let waiter = std::thread::spawn(move || closed(&path));
+        let waiter = std::thread::spawn(move || wait_until_closed(&path));
         drop(lock);
         assert!(waiter.join().unwrap());
     }

@@ -17,14 +17,14 @@ use crate::store::StandInCause;
 use crate::sync::spawn;
 
 /// How long a dead daemon's last threads must stay blocked before it counts as gone. They usually end at once.
-const HELD_WAIT: Duration = Duration::from_millis(50);
+const BLOCKED_THREADS_WAIT: Duration = Duration::from_millis(50);
 /// How long a killed daemon gets to end, if its drive may hang.
 const KILL_WAIT: Duration = Duration::from_secs(1);
 const END_POLL: Duration = Duration::from_millis(10);
 
 /// What the listening thread tells the supervisor about a daemon: a line from its pipe, or its end.
 pub(super) enum Report {
-    Said(Line),
+    WroteLine(Line),
     /// The daemon is gone. It has no exit status yet if one of its threads is still blocked in the kernel.
     Ended(Option<ExitStatus>),
 }
@@ -98,7 +98,7 @@ impl Child {
 fn listen(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, Report)) {
     let pid = child.id();
     for line in pipe::lines(heard) {
-        tell(pid, Report::Said(line));
+        tell(pid, Report::WroteLine(line));
     }
     let told = end_of(&mut child).map(|status| tell(pid, Report::Ended(status)));
     if let Err(e) = told.and_then(|()| child.wait()) {
@@ -109,14 +109,14 @@ fn listen(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, Rep
 /// Waits for the exit status of a daemon that has closed its pipe. Returns `None` if only threads are left that are blocked
 /// in the kernel behind unanswered FUSE requests. Those threads end once the next daemon answers the requests.
 fn end_of(daemon: &mut process::Child) -> std::io::Result<Option<ExitStatus>> {
-    let mut held_since = None;
+    let mut blocked_since = None;
     loop {
         if let Some(status) = daemon.try_wait()? {
             return Ok(Some(status));
         }
-        if !threads::are_held(daemon.id()) {
-            held_since = None;
-        } else if held_since.get_or_insert_with(Instant::now).elapsed() >= HELD_WAIT {
+        if !threads::only_blocked_ones_remain(daemon.id()) {
+            blocked_since = None;
+        } else if blocked_since.get_or_insert_with(Instant::now).elapsed() >= BLOCKED_THREADS_WAIT {
             return Ok(None);
         }
         std::thread::sleep(END_POLL);

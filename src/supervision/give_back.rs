@@ -23,7 +23,7 @@ impl GiveBack {
 
     /// Asks the predecessor to take the mount over, unless it was asked before.
     pub(super) fn recall(&mut self, predecessor: &Predecessor) -> Result<()> {
-        if self.recalled_at.is_none() && self.may_come(predecessor) {
+        if self.recalled_at.is_none() && self.may_still_claim(predecessor) {
             log::warn!("the supervisor from which the mount was taken still runs, so it gets the mount back");
             self.recalled_at = Some(Instant::now());
             predecessor.recall()?;
@@ -32,7 +32,7 @@ impl GiveBack {
     }
 
     /// Whether the predecessor may yet claim the mount. Up to version 0.5 it exits, and claims once kubelet restarts it.
-    pub(super) fn may_come(&self, predecessor: &Predecessor) -> bool {
+    pub(super) fn may_still_claim(&self, predecessor: &Predecessor) -> bool {
         let runs = !predecessor.process.has_ended(Duration::ZERO);
         let Some(recalled_at) = self.recalled_at else { return runs };
         let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();

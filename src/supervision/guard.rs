@@ -34,7 +34,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Like [`GRACE`], for a daemon that only has to finish a call to the disk, or to release its memory.
 const LONG_GRACE: Duration = Duration::from_secs(60);
 /// How often the guard checks whether the dead daemon is gone.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The daemon's log file, and whether it logs to syslog.
 type Log<'a> = (Option<&'a File>, bool);
@@ -68,11 +68,11 @@ pub(crate) fn start(
 
 /// Waits for a dead daemon to be gone, and returns whether another daemon can take its mount over. Threads that are blocked
 /// behind unanswered FUSE requests are no obstacle, as long as the supervisor lives to start the next daemon.
-fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_stay: bool) -> bool {
+fn can_be_replaced(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_stay: bool) -> bool {
     let died = Instant::now();
-    while !daemon.has_ended(LOOK) {
-        let hinders = threads::wait_for_own_mount(daemon.pid)
-            || (died.elapsed() >= LONG_GRACE && !threads::are_held(daemon.pid));
+    while !daemon.has_ended(POLL_INTERVAL) {
+        let hinders = threads::any_waits_for_own_mount(daemon.pid)
+            || (died.elapsed() >= LONG_GRACE && !threads::only_blocked_ones_remain(daemon.pid));
         if died.elapsed() >= GRACE && (hinders || supervisor.is_none_or(|it| it.has_ended(Duration::ZERO))) {
             return false;
         }
@@ -100,7 +100,7 @@ pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Resul
         signals::received(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
     }
     if watched.is_some_and(|[daemon, supervisor]| {
-        daemon.is_none_or(|it| is_followed(&it, supervisor.as_ref(), may_stay))
+        daemon.is_none_or(|it| can_be_replaced(&it, supervisor.as_ref(), may_stay))
     }) {
         return Ok(false);
     }
@@ -110,5 +110,5 @@ pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Resul
     if let Err(e) = File::from(abort).write_all(b"1") {
         log::debug!("nothing to abort: {e}");
     }
-    Ok(RunningMark::is_left())
+    Ok(RunningMark::shows_crash())
 }

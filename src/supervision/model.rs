@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use stateright::{Checker, Model, Property};
 
-use super::state::{Action, End, Event, Exit, Interim, Look, Options, Reload, Start, State};
+use super::state::{Action, DaemonEnd, Event, Exit, Interim, PolledFacts, Options, Reload, Start, State};
 
 const ONE_DAEMON: &str = "one daemon serves at a time";
 const ONE_ANSWER: &str = "each reload gets one answer";
@@ -186,8 +186,8 @@ struct Supervision(Option<Fault>);
 impl Supervision {
     fn decide(&self, state: &mut State, mut event: Event) -> Vec<Action> {
         match (self.0, &mut event) {
-            (Some(Fault::IgnoresClaim), Event::Looked(look)) => look.is_claimed = false,
-            (Some(Fault::ForgetsSignal), Event::Ended(_)) => state.is_asked = false,
+            (Some(Fault::IgnoresClaim), Event::Polled(look)) => look.is_claimed = false,
+            (Some(Fault::ForgetsSignal), Event::Ended(_)) => state.has_pending_signal = false,
             (Some(Fault::AlwaysAppliesTenants), _) => state.is_next_requested = true,
             (Some(Fault::EndsWithDaemon), Event::Ended(end)) => state.is_stopping |= end.is_in_order,
             (Some(Fault::KeepsFailedTakeOver), _) => state.is_on_probation = false,
@@ -198,9 +198,9 @@ impl Supervision {
             (Some(Fault::IgnoresHeir), Event::Stop { has_heir }) => *has_heir = false,
             (Some(Fault::ForgetsInterim), Event::Opened) => state.interim = Interim::None,
             (Some(Fault::IgnoresRelease), Event::Released) => return Vec::new(),
-            (Some(Fault::ForgetsOutage), Event::Looked(_)) => state.outage = None,
+            (Some(Fault::ForgetsOutage), Event::Polled(_)) => state.outage = None,
             (Some(Fault::IgnoresDisk), Event::Frozen { waits_for_disk, .. }) => *waits_for_disk = false,
-            (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_place }) => *has_lost_place = false,
+            (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_mountpoint }) => *has_lost_mountpoint = false,
             _ => {}
         }
         let is_end = matches!(event, Event::Ended(_));
@@ -237,7 +237,7 @@ impl Supervision {
         let served = serves.then_some(Duration::ZERO);
         self.tell(
             world,
-            Event::Ended(End {
+            Event::Ended(DaemonEnd {
                 served,
                 is_in_order,
                 has_unmounted: false,
@@ -297,7 +297,7 @@ impl World {
         options(number, self.has_stand_in, self.has_probation)
     }
 
-    fn has_lost_place(&self) -> bool {
+    fn has_lost_mountpoint(&self) -> bool {
         self.is_unseen && self.is_unmounted
     }
 
@@ -354,13 +354,13 @@ impl World {
             }
             Action::SetAlarm(_) => self.interim = Interim::Due,
             Action::StartInterim(_) => {
-                let is_held = self.daemon.as_ref().is_some_and(|daemon| daemon.has_connection);
-                self.require(ONE_DAEMON, !is_held && !self.is_claimed() && !self.interim.runs());
+                let is_connection_taken = self.daemon.as_ref().is_some_and(|daemon| daemon.has_connection);
+                self.require(ONE_DAEMON, !is_connection_taken && !self.is_claimed() && !self.interim.runs());
                 self.interim = Interim::Starting;
             }
             Action::DismissInterim => self.interim = Interim::Leaving,
             Action::Announce | Action::AnnounceInterim => {
-                self.require(NO_UNMOUNT, !self.has_lost_place());
+                self.require(NO_UNMOUNT, !self.has_lost_mountpoint());
                 self.require(NO_UNMOUNT, action == Action::Announce || !self.has_predecessor);
                 self.was_live = true;
                 self.has_predecessor &= self.state.is_on_probation;
@@ -374,14 +374,14 @@ impl World {
                 if is_new {
                     (self.mailbox, self.owes_answer) = (Mailbox::Taken(self.reloads), true);
                 }
-                return Some(Event::Mail(is_new.then(|| self.options(self.reloads))));
+                return Some(Event::MailboxRead(is_new.then(|| self.options(self.reloads))));
             }
             Action::TryOut(_) => self.has_trial = true,
             Action::Answer(refusal) => self.answer(refusal.is_some()),
             Action::HandOver => self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true),
             Action::Stop => {
                 let is_asked = self.was_stopped && !self.has_heir && !self.is_claimed();
-                self.require(NO_UNMOUNT, is_asked || self.has_lost_place());
+                self.require(NO_UNMOUNT, is_asked || self.has_lost_mountpoint());
                 self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true);
             }
             Action::Reconnect => {
@@ -392,7 +392,7 @@ impl World {
             Action::Exit(exit) => {
                 // `Over` and `NotMounted` abort the connection. `GivenBack` and `TakenOver` leave it to another supervisor.
                 let is_right = match exit {
-                    Exit::Over { unmounts } => {
+                    Exit::Unmounted { unmounts } => {
                         let is_asked = self.is_unmounted || unmounts && self.was_stopped && !self.has_heir;
                         is_asked && !self.is_claimed() && !self.has_predecessor
                     }
@@ -546,8 +546,8 @@ impl Model for Supervision {
             }
             Move::InterimReady => {
                 world.interim = Interim::Serving;
-                let has_lost_place = world.has_lost_place();
-                self.tell(&mut world, Event::InterimReady { has_lost_place });
+                let has_lost_mountpoint = world.has_lost_mountpoint();
+                self.tell(&mut world, Event::InterimReady { has_lost_mountpoint });
             }
             Move::EndInterim => {
                 world.interim =
@@ -557,8 +557,8 @@ impl Model for Supervision {
             Move::Unmount => world.is_unmounted = true,
             Move::Ready => {
                 (world.daemon.as_mut()?.serves, world.failed_starts) = (true, 0);
-                let has_lost_place = world.has_lost_place();
-                self.tell(&mut world, Event::Ready { has_lost_place });
+                let has_lost_mountpoint = world.has_lost_mountpoint();
+                self.tell(&mut world, Event::Ready { has_lost_mountpoint });
             }
             Move::Leave => self.end_daemon(&mut world, true, false),
             Move::Die { is_killed } => self.end_daemon(&mut world, false, is_killed),
@@ -572,19 +572,19 @@ impl Model for Supervision {
                 world.has_trial = false;
                 world.failures += u8::from(!passes);
                 world.may_apply_tenants |= passes;
-                self.tell(&mut world, Event::Tried((!passes).then(String::new)));
+                self.tell(&mut world, Event::TrialEnded((!passes).then(String::new)));
             }
             Move::Look => {
-                let look = Look {
+                let look = PolledFacts {
                     is_claimed: world.is_claimed(),
                     is_taken: world.successor == Successor::Serving,
                     has_recalled: world.repeats_stop && world.has_heir,
                     is_unmounted: world.is_unmounted && !world.is_unseen,
-                    has_lost_place: world.has_lost_place(),
+                    has_lost_mountpoint: world.has_lost_mountpoint(),
                     is_awaited: world.is_awaited(),
                     is_due: true,
                 };
-                self.tell(&mut world, Event::Looked(look));
+                self.tell(&mut world, Event::Polled(look));
             }
             Move::Succeed(successor) => {
                 world.successor = successor;

@@ -58,7 +58,7 @@ use std::time::Duration;
 
 use super::running_daemon::RunningDaemon;
 use super::trial;
-use crate::channels::lock_file::{StallLimit, Tell};
+use crate::channels::lock_file::{StallLimit, OnProgress};
 use crate::channels::mailbox::{Answer, Mailbox};
 use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};
@@ -83,8 +83,8 @@ pub(crate) fn require_daemons_left(daemon: &RunningDaemon) -> Result<()> {
 }
 
 /// Asks the daemon to apply its tenants file. Returns `false` if the reload needs a hand-over.
-pub(crate) fn in_place(daemon: &RunningDaemon, argv: &[OsString], tell: Tell) -> Result<bool> {
-    let Some(mailbox) = Mailbox::of(daemon.process.pid) else { return Ok(false) };
+pub(crate) fn in_place(daemon: &RunningDaemon, argv: &[OsString], tell: OnProgress) -> Result<bool> {
+    let Some(mailbox) = Mailbox::of_process(daemon.process.pid) else { return Ok(false) };
     mailbox.request(argv)?;
     daemon.process.signal(signals::RELOAD_IN_PLACE)?;
     let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
@@ -110,7 +110,7 @@ pub(crate) fn request(
     daemon: &RunningDaemon,
     mailbox: &Mailbox,
     argv: &[OsString],
-    tell: Tell,
+    tell: OnProgress,
 ) -> Result<()> {
     mailbox.request(argv)?;
     supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?;
@@ -139,10 +139,10 @@ fn is_applied(answer: Answer) -> Result<bool> {
 pub(crate) fn upgrade_only(
     daemon: &RunningDaemon,
     argv: &[OsString],
-    tell: Tell,
+    tell: OnProgress,
     next: &dyn Fn() -> Option<RunningDaemon>,
 ) -> Result<()> {
-    trial::ask(Command::new(OWN_PROGRAM).args(argv))?;
+    trial::run(Command::new(OWN_PROGRAM).args(argv))?;
     match daemon.can_hand_over() {
         true => supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?,
         false => daemon.dismiss()?,

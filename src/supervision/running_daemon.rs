@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::place::MountPaths;
 use super::state::LOOK_PAUSE;
 use super::trial;
-use crate::channels::lock_file::{StallLimit, Tell};
+use crate::channels::lock_file::{StallLimit, OnProgress};
 use crate::channels::offer::Predecessor;
 use crate::channels::{launch, memory, signals, threads};
 use crate::error::{Error, Kind, Result};
@@ -26,7 +26,7 @@ use crate::os::{device, lock_exclusive, mountinfo, process};
 use crate::printable::shell_word;
 
 /// How often to check whether a daemon is gone, apart from threads that are blocked in the kernel.
-const HELD_POLL: Duration = Duration::from_millis(50);
+const END_POLL: Duration = Duration::from_millis(50);
 /// How long the daemon of a mount that is taken over may make no progress in letting go of it and closing the store.
 const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
 
@@ -40,8 +40,8 @@ pub(crate) struct RunningDaemon {
     device: OwnedFd,
     pub(super) handed: ConnectionInfo,
     /// The daemon's reply to FUSE_INIT. `None` if it cannot hand over, which needed Linux 6.16 before version 0.3.
-    answer: Option<Vec<u8>>,
-    known: File,
+    init_reply: Option<Vec<u8>>,
+    journal: File,
     /// `None` if the daemon's supervisor has exited.
     pub(crate) supervisor: Option<OtherProcess>,
 }
@@ -49,7 +49,7 @@ pub(crate) struct RunningDaemon {
 impl RunningDaemon {
     /// Whether the daemon can release the FUSE connection to another daemon.
     pub(crate) fn can_hand_over(&self) -> bool {
-        self.answer.is_some()
+        self.init_reply.is_some()
     }
 
     /// Makes the daemon close the store and exit. If it cannot hand over, its connection is aborted, which leaves the dead
@@ -67,7 +67,7 @@ impl RunningDaemon {
         let predecessor =
             self.supervisor.as_ref().map(|it| Predecessor::claim(it.pid, self.process.pid)).transpose()?;
         let why = match predecessor {
-            None if !lock_exclusive(&self.known)? => "another process is about to supervise it",
+            None if !lock_exclusive(&self.journal)? => "another process is about to supervise it",
             // Before the claim, a supervisor may have started a daemon that this process knows nothing of.
             _ if self.process.has_ended(Duration::ZERO) => "its daemon has just ended (try again)",
             _ => return Ok(predecessor),
@@ -77,22 +77,22 @@ impl RunningDaemon {
 
     /// Waits a moment, and returns whether the daemon is gone. Threads that wait for the next daemon do not count.
     pub(super) fn is_gone(&self) -> bool {
-        self.process.has_ended(HELD_POLL) || threads::are_held(self.process.pid)
+        self.process.has_ended(END_POLL) || threads::only_blocked_ones_remain(self.process.pid)
     }
 
     /// Waits for the daemon's end, and passes its progress to `tell`. Fails once it has made no progress for `limit`.
-    pub(super) fn wait_for_end(&self, limit: Duration, tell: Tell) -> Result<()> {
+    pub(super) fn wait_for_end(&self, limit: Duration, tell: OnProgress) -> Result<()> {
         self.wait_until(|| self.is_gone(), limit, tell)
     }
 
     /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
     fn has_let_go(&self) -> bool {
         // Read the journal before `is_gone` waits, since the daemon sends two more notifications after ending it.
-        let has_ended_journal = Connection::is_let_go(&self.known);
+        let has_ended_journal = Connection::is_let_go(&self.journal);
         self.is_gone() || has_ended_journal
     }
 
-    fn wait_until(&self, is_done: impl Fn() -> bool, limit: Duration, tell: Tell) -> Result<()> {
+    fn wait_until(&self, is_done: impl Fn() -> bool, limit: Duration, tell: OnProgress) -> Result<()> {
         let mut stall = StallLimit::new(&self.place.store, limit);
         while !is_done() {
             if stall.is_over(tell) {
@@ -116,19 +116,19 @@ impl RunningDaemon {
         self,
         mut next: Command,
         bounds_wait: bool,
-        tell: Tell,
+        tell: OnProgress,
     ) -> Result<(Connection, Option<Predecessor>)> {
         let at = self.place.mountpoint.display().to_string();
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
         let predecessor = self.claim().map_err(stays)?;
-        trial::ask(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
+        trial::run(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
         self.dismiss().map_err(stays)?;
         let is_free = || if bounds_wait { self.has_let_go() } else { self.is_gone() };
         self.wait_until(is_free, LETTING_GO_WAIT, tell).map_err(stays)?;
         // From here on, no other process serves the mount.
         let is_handed_over = self.can_hand_over();
         let predecessor = predecessor.map(Predecessor::displace).transpose()?.flatten();
-        let connection = Connection::inherit(self.device, self.handed, self.answer, self.known);
+        let connection = Connection::inherit(self.device, self.handed, self.init_reply, self.journal);
         if (is_handed_over && !connection.is_alive()) || !self.place.has_own_mount()? {
             return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
         }
@@ -147,7 +147,7 @@ pub(crate) fn find(
     mountpoint: PathBuf,
     tenant: Option<&Tenant>,
     is_wanted: bool,
-    tell: Tell,
+    tell: OnProgress,
 ) -> Result<Option<RunningDaemon>> {
     let ours = mountinfo::at(&mountpoint)?.filter(|mount| mount.is_of(&store));
     let Some(number) = ours.map(|mount| mount.device.1) else { return Ok(None) };
@@ -184,17 +184,17 @@ pub(crate) fn find(
         std::thread::sleep(LOOK_PAUSE);
         return find(store, mountpoint, tenant, is_wanted, tell);
     }
-    let known = memory::find(pid, memory::JOURNAL)
+    let journal = memory::find(pid, memory::JOURNAL)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
-    let mut answer = Vec::new();
-    let read = memory::find(pid, memory::ANSWER).map(|mut file| file.read_to_end(&mut answer));
-    let answer = matches!(read, Some(Ok(1..))).then_some(answer);
+    let mut init_reply = Vec::new();
+    let read = memory::find(pid, memory::ANSWER).map(|mut file| file.read_to_end(&mut init_reply));
+    let init_reply = matches!(read, Some(Ok(1..))).then_some(init_reply);
     // Only a later daemon can still be starting: the first saves its FUSE_INIT reply, if ever, before the mount appears.
-    if answer.is_none() && handed.was_served() {
+    if init_reply.is_none() && handed.was_served() {
         let why = "its daemon is still starting (try again)";
         return Err(Error::new(Kind::Busy, format!("the mount at {at} cannot be taken over yet: {why}")));
     }
-    if answer.is_none() && !is_wanted {
+    if init_reply.is_none() && !is_wanted {
         let why = "its daemon is too old to hand it over on this kernel; add --take-over to replace it";
         return Err(cannot(why));
     }
@@ -203,14 +203,14 @@ pub(crate) fn find(
     // Use a clone of the device, so that the requests which the daemon has read and not answered fail when it dies.
     let device = device::clone_connection(served.as_fd())?;
     let place = MountPaths { store, mountpoint, replaced: Some(number) };
-    Ok(Some(RunningDaemon { process, place, device, handed, answer, known, supervisor }))
+    Ok(Some(RunningDaemon { process, place, device, handed, init_reply, journal, supervisor }))
 }
 
 /// Waits for a daemon with `--max-wait`, whose mount is ready before its store, to serve. Returns `false` if it ends.
-fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: Tell) -> Result<bool> {
+fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: OnProgress) -> Result<bool> {
     let mut stall = StallLimit::new(store, LETTING_GO_WAIT);
     while memory::find(daemon.pid, memory::ANSWER).is_none() {
-        if daemon.has_ended(HELD_POLL) || process::is_running(daemon.pid) != Some(true) {
+        if daemon.has_ended(END_POLL) || process::is_running(daemon.pid) != Some(true) {
             return Ok(false);
         }
         if stall.is_over(tell) {

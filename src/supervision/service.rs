@@ -21,7 +21,7 @@ const WATCHDOG: &str = "WATCHDOG_USEC";
 /// The environment variable with the pid of the process that must send the watchdog's pings.
 const WATCHDOG_PROCESS: &str = "WATCHDOG_PID";
 /// The time by which each report of progress extends the manager's timeout for a start, reload or stop.
-const MORE_TIME: Duration = Duration::from_secs(30);
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
 /// Builds a command whose environment lacks the service manager's socket and watchdog timeout.
 pub(super) fn without_manager(program: &Path) -> Command {
@@ -40,11 +40,11 @@ pub(crate) struct Service {
 
 impl Service {
     /// Uses the socket that `NOTIFY_SOCKET` names. Without a usable name, the result sends nothing.
-    pub(crate) fn take() -> Service {
-        Service::at(std::env::var_os(SOCKET))
+    pub(crate) fn from_environment() -> Service {
+        Service::with_socket(std::env::var_os(SOCKET))
     }
 
-    fn at(name: Option<OsString>) -> Service {
+    fn with_socket(name: Option<OsString>) -> Service {
         let Some(name) = name.filter(|name| !name.is_empty()) else { return Service::default() };
         let address = match name.as_bytes() {
             [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest),
@@ -56,7 +56,7 @@ impl Service {
     }
 
     /// How often to ping the manager's watchdog, which is half its timeout. `None` if it expects no pings from us.
-    pub(crate) fn watchdog(&self) -> Option<Duration> {
+    pub(crate) fn ping_interval(&self) -> Option<Duration> {
         let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
         let meant = number(WATCHDOG_PROCESS).is_none_or(|pid| pid == u64::from(std::process::id()));
         let usec = number(WATCHDOG).filter(|usec| *usec > 0)?;
@@ -65,7 +65,7 @@ impl Service {
 
     /// Reports progress in opening or closing the store, which extends the manager's timeout and pings its watchdog.
     pub(crate) fn progress(&self, phase: &str, count: u64) {
-        let more = MORE_TIME.as_micros();
+        let more = TIMEOUT_EXTENSION.as_micros();
         let status = self.status_line(&format!("{phase}: {count}"));
         self.send(&format!("{status}\nEXTEND_TIMEOUT_USEC={more}\nWATCHDOG=1"));
     }
@@ -77,7 +77,7 @@ impl Service {
     }
 
     /// Pings the service manager's watchdog.
-    pub(crate) fn well(&self) {
+    pub(crate) fn ping_watchdog(&self) {
         self.send("WATCHDOG=1");
     }
 
@@ -130,7 +130,7 @@ mod tests {
             let length = manager.recv(&mut bytes).unwrap();
             String::from_utf8(bytes[..length].to_vec()).unwrap()
         };
-        let service = Service::at(Some(path.clone().into()));
+        let service = Service::with_socket(Some(path.clone().into()));
         service.progress("re\ncover", 7);
         assert_eq!(heard(), "STATUS=re; cover: 7\nEXTEND_TIMEOUT_USEC=30000000\nWATCHDOG=1");
         service.ready(Path::new("/m"));
@@ -143,7 +143,7 @@ mod tests {
     fn a_socket_may_have_no_file() {
         let name = format!("fencefs-test-{}", std::process::id());
         let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        Service::at(Some(format!("@{name}").into())).well();
+        Service::with_socket(Some(format!("@{name}").into())).ping_watchdog();
         let mut bytes = [0; 64];
         let length = manager.recv(&mut bytes).unwrap();
         assert_eq!(&bytes[..length], b"WATCHDOG=1");
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn nobody_is_told_where_nobody_listens() {
         for name in [None, Some(OsString::new()), Some("/no/such/socket".into())] {
-            Service::at(name).well();
+            Service::with_socket(name).ping_watchdog();
         }
     }
 }

@@ -20,12 +20,12 @@ use crate::channels::launch::{NO_DAEMON, Outage};
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
 /// If a daemon has served for this long, its death counts as the first in a row again.
-const SERVED_WELL: Duration = Duration::from_secs(60);
+const DEATHS_RESET_AFTER: Duration = Duration::from_secs(60);
 /// How long a drive stays unused after its second outage in a row. Each further one doubles it, as a return costs a scan.
 const FIRST_OUTAGE_PAUSE: Duration = Duration::from_secs(5);
 const LAST_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
 /// If a daemon has served for this long, the drive's next outage counts as the first in a row again.
-const STEADY: Duration = Duration::from_secs(3600);
+const OUTAGES_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// After this many failed starts in a row, programs' calls fail instead of waiting. The second start uses our own program.
 const PATIENT_STARTS: u32 = 2;
 /// This many more starts may fail if the daemon was killed, as for lack of memory, or had a reload's new options.
@@ -64,9 +64,9 @@ pub(super) enum Event {
     /// A signal asks for a new daemon.
     Asked,
     /// The result of [`Action::ReadMailbox`]: the options of a reload, if one waits.
-    Mail(Option<Options>),
+    MailboxRead(Option<Options>),
     /// The result of [`Action::TryOut`]: the self-check's error, if any. It is dropped if the daemon ends first.
-    Tried(Option<String>),
+    TrialEnded(Option<String>),
     /// The daemon has opened its store, and asks for the connection.
     Opened,
     /// The daemon has released the connection, and closes its store.
@@ -77,14 +77,14 @@ pub(super) enum Event {
     Alarm {
         is_free: bool,
     },
-    /// The interim daemon has begun to serve. `has_lost_place` means the same as in [`Event::Ready`].
+    /// The interim daemon has begun to serve. `has_lost_mountpoint` means the same as in [`Event::Ready`].
     InterimReady {
-        has_lost_place: bool,
+        has_lost_mountpoint: bool,
     },
     InterimEnded,
-    /// The daemon can serve. If `has_lost_place`, the dead mount that it was to replace has been unmounted.
+    /// The daemon can serve. If `has_lost_mountpoint`, the dead mount that it was to replace has been unmounted.
     Ready {
-        has_lost_place: bool,
+        has_lost_mountpoint: bool,
     },
     /// The daemon has served for the time of `--probation`, or the mount can no longer go back to its old supervisor.
     ProbationOver,
@@ -94,14 +94,14 @@ pub(super) enum Event {
         waits_for_disk: bool,
     },
     /// The daemon is gone.
-    Ended(End),
+    Ended(DaemonEnd),
     /// The supervisor has no daemon, and has polled the state of the mount, the offer and the mailbox.
-    Looked(Look),
+    Polled(PolledFacts),
 }
 
 /// How a daemon has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct End {
+pub(super) struct DaemonEnd {
     /// How long the daemon has served, or `None` if it never did.
     pub(super) served: Option<Duration>,
     /// The daemon has ended cleanly: it has released the mount, or closed the store after an unmount.
@@ -115,7 +115,7 @@ pub(super) struct End {
 }
 
 /// What a supervisor without a daemon finds when it polls the mount, the offer and the mailbox.
-pub(super) struct Look {
+pub(super) struct PolledFacts {
     /// Another supervisor is taking the mount over, or has taken it and still runs.
     pub(super) is_claimed: bool,
     /// This supervisor has asked its predecessor to take the mount back, and so stays until that has succeeded.
@@ -125,7 +125,7 @@ pub(super) struct Look {
     /// No namespace has the mount any more, and no program has one of its files open.
     pub(super) is_unmounted: bool,
     /// The next daemon gets a new connection, but the dead mount that it would replace has been unmounted.
-    pub(super) has_lost_place: bool,
+    pub(super) has_lost_mountpoint: bool,
     /// The command that asked for the last reload is still waiting for its answer.
     pub(super) is_awaited: bool,
     /// The time of the last [`Action::Wait`] has passed.
@@ -168,13 +168,13 @@ pub(super) enum Action {
     /// Kills a frozen daemon. The text completes the log message "the daemon has ...", as in "not answered".
     Kill(&'static str),
     /// Restarts the watchdog's timer instead of killing the daemon.
-    Spare,
+    RestartWatchdog,
     /// Keeps the mount that another supervisor has failed to take over.
     Resume,
     /// Replaces the FUSE connection, which fails all waiting calls. The dead mount stays until the new one replaces it.
     Reconnect,
     /// Reports that the daemon has died or did not start, with the cause and the pause before the next one.
-    Complain(&'static str, String, Duration),
+    ReportDeath(&'static str, String, Duration),
     Wait(Duration),
     /// Ends the interim daemon, if there is one, and then the supervisor.
     Exit(Exit),
@@ -195,7 +195,7 @@ pub(super) struct Start {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Exit {
     /// The mount has been unmounted, or must be now because of a signal.
-    Over {
+    Unmounted {
         unmounts: bool,
     },
     /// The first daemon did not start.
@@ -211,20 +211,20 @@ pub(super) enum Phase {
     Starting,
     Serving,
     /// The daemon is gone, and the next look decides what follows.
-    Ended(End),
+    Ended(DaemonEnd),
     /// The daemon is gone, and another supervisor is starting its own.
-    StandingBy(End),
+    StandingBy(DaemonEnd),
     /// The next daemon is not due yet.
     Pausing,
 }
 
 /// Whether the daemon lacks the FUSE connection, has asked for it, or has it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) enum Turn {
+pub(super) enum ConnectionTurn {
     #[default]
     Without,
     Asked,
-    Held,
+    Granted,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -263,7 +263,7 @@ pub(super) enum Reload {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) phase: Phase,
-    pub(super) turn: Turn,
+    pub(super) turn: ConnectionTurn,
     pub(super) interim: Interim,
     /// Why the next daemon serves a stand-in.
     pub(super) outage: Option<Outage>,
@@ -278,7 +278,7 @@ pub(super) struct State {
     /// The supervisor was told to stop, and exits as soon as another supervisor has the mount.
     pub(super) is_giving_back: bool,
     /// A signal has asked for a new daemon, and the mailbox has not been read since.
-    pub(super) is_asked: bool,
+    pub(super) has_pending_signal: bool,
     pub(super) is_trying: bool,
     /// The next daemon was asked for, and does not just replace one that died or failed.
     pub(super) is_next_requested: bool,
@@ -313,45 +313,45 @@ impl State {
 
     /// Advances the state by one event, and returns the actions in their order.
     pub(super) fn step(&mut self, event: Event) -> Vec<Action> {
-        self.is_asked |= matches!(event, Event::Asked);
+        self.has_pending_signal |= matches!(event, Event::Asked);
         let mut actions = match event {
             Event::Stop { has_heir } => self.stop(has_heir),
-            Event::Ready { has_lost_place: true } => self.stop(false),
+            Event::Ready { has_lost_mountpoint: true } => self.stop(false),
             Event::Opened => {
-                self.turn = Turn::Asked;
+                self.turn = ConnectionTurn::Asked;
                 Vec::new()
             }
             Event::Released => {
-                self.turn = Turn::Without;
+                self.turn = ConnectionTurn::Without;
                 Vec::new()
             }
             Event::Outage(cause) => self.lose_drive(cause),
             Event::Alarm { is_free } => self.start_interim(is_free),
-            Event::InterimReady { has_lost_place } => self.serve_interim(has_lost_place),
+            Event::InterimReady { has_lost_mountpoint } => self.serve_interim(has_lost_mountpoint),
             Event::InterimEnded => {
                 self.interim =
                     if self.interim == Interim::Starting { Interim::Impossible } else { Interim::None };
                 Vec::new()
             }
             Event::Asked => Vec::new(),
-            Event::Mail(options) => self.take_request(options),
-            Event::Tried(refusal) => self.end_trial(refusal),
+            Event::MailboxRead(options) => self.take_request(options),
+            Event::TrialEnded(refusal) => self.end_trial(refusal),
             // A stop came during the probation, so the daemon has already been asked to release the mount.
             Event::Ready { .. } if self.is_on_probation && self.is_stopping => Vec::new(),
             Event::Ready { .. } => self.serve(),
             Event::ProbationOver => self.end_probation(),
             Event::Frozen { has_let_go, waits_for_disk } => match self.phase {
-                Phase::Serving if self.turn == Turn::Held && !has_let_go => {
+                Phase::Serving if self.turn == ConnectionTurn::Granted && !has_let_go => {
                     vec![Action::Kill("not answered")]
                 }
-                _ if waits_for_disk || self.turn == Turn::Asked => vec![Action::Spare],
+                _ if waits_for_disk || self.turn == ConnectionTurn::Asked => vec![Action::RestartWatchdog],
                 _ => vec![Action::Kill("made no progress")],
             },
             Event::Ended(end) => self.lose_daemon(end),
-            Event::Looked(look) => self.go_on(&look),
+            Event::Polled(look) => self.decide_without_daemon(&look),
         };
         // Put a request off while a daemon starts: it handles no signal yet, and its program may have been replaced since.
-        if matches!(self.phase, Phase::Serving | Phase::Pausing) && take(&mut self.is_asked) {
+        if matches!(self.phase, Phase::Serving | Phase::Pausing) && take(&mut self.has_pending_signal) {
             actions.extend(self.answer_failure().into_iter().chain([Action::ReadMailbox]));
         }
         actions.extend(self.pass_connection());
@@ -394,7 +394,7 @@ impl State {
 
     /// Takes the next step in passing the connection between the daemon and the interim daemon.
     fn pass_connection(&mut self) -> Option<Action> {
-        let is_unserved = self.turn == Turn::Without && !self.is_stopping && !self.has_given_up();
+        let is_unserved = self.turn == ConnectionTurn::Without && !self.is_stopping && !self.has_given_up();
         let needs_interim = is_unserved && self.next_options().has_stand_in(Obstacle::Opening);
         match (self.interim, needs_interim) {
             (Interim::None, true) => {
@@ -408,10 +408,10 @@ impl State {
             (Interim::Due | Interim::Impossible, false) => self.interim = Interim::None,
             _ => {}
         }
-        if self.turn != Turn::Asked || self.interim.runs() || self.is_stopping {
+        if self.turn != ConnectionTurn::Asked || self.interim.runs() || self.is_stopping {
             return None;
         }
-        self.turn = Turn::Held;
+        self.turn = ConnectionTurn::Granted;
         Some(Action::GiveTurn)
     }
 
@@ -431,9 +431,9 @@ impl State {
         vec![Action::StartInterim(start)]
     }
 
-    fn serve_interim(&mut self, has_lost_place: bool) -> Vec<Action> {
+    fn serve_interim(&mut self, has_lost_mountpoint: bool) -> Vec<Action> {
         self.interim = Interim::Serving;
-        if has_lost_place {
+        if has_lost_mountpoint {
             return self.stop(false);
         }
         // A take-over counts only once the store is open, so that the old supervisor stays until then.
@@ -496,8 +496,8 @@ impl State {
         }
     }
 
-    fn lose_daemon(&mut self, end: End) -> Vec<Action> {
-        self.turn = Turn::Without;
+    fn lose_daemon(&mut self, end: DaemonEnd) -> Vec<Action> {
+        self.turn = ConnectionTurn::Without;
         // A daemon that leaves in order, as for a reload or an unmount, has not failed its probation.
         let has_passed = self.serves_on_probation() && end.is_in_order && !self.is_stopping;
         let confirmation = if has_passed { self.end_probation() } else { Vec::new() };
@@ -526,7 +526,7 @@ impl State {
         Some(Action::Answer(Some(why)))
     }
 
-    fn go_on(&mut self, look: &Look) -> Vec<Action> {
+    fn decide_without_daemon(&mut self, look: &PolledFacts) -> Vec<Action> {
         // The interim daemon may be answering FUSE_INIT, and the next daemon must be told of that reply.
         if self.interim == Interim::Starting {
             return vec![Action::Wait(LOOK_PAUSE)];
@@ -544,7 +544,7 @@ impl State {
                 self.phase = Phase::Ended(end);
                 Action::Resume
             }
-            _ if is_over || look.has_lost_place => Action::Exit(Exit::Over { unmounts: self.is_stopping }),
+            _ if is_over || look.has_lost_mountpoint => Action::Exit(Exit::Unmounted { unmounts: self.is_stopping }),
             Phase::Ended(end) if !self.has_served && self.outage.is_none() => {
                 let what = if end.is_explained { "" } else { "the daemon died: " };
                 Action::Exit(Exit::NotMounted(format!("{what}{}", end.cause)))
@@ -555,14 +555,14 @@ impl State {
         }]
     }
 
-    fn pause(&mut self, end: End) -> Vec<Action> {
+    fn pause(&mut self, end: DaemonEnd) -> Vec<Action> {
         self.phase = Phase::Pausing;
         self.deaths = match end.served {
             Some(_) if end.is_in_order || self.outage.is_some() => 0,
-            Some(served) if served >= SERVED_WELL => 1,
+            Some(served) if served >= DEATHS_RESET_AFTER => 1,
             _ => self.deaths.saturating_add(1),
         };
-        if end.served >= Some(STEADY) {
+        if end.served >= Some(OUTAGES_RESET_AFTER) {
             self.outage_pause = Duration::ZERO;
         }
         if let Some(outage) = &mut self.outage {
@@ -575,7 +575,7 @@ impl State {
             let cause = format!("{NO_DAEMON}{}", end.cause);
             self.outage.get_or_insert(Outage { cause, pause: RETRY_PAUSE });
         }
-        let complaint = (self.deaths > 0).then_some(Action::Complain(what, end.cause, pause));
+        let complaint = (self.deaths > 0).then_some(Action::ReportDeath(what, end.cause, pause));
         let reconnect = self.has_given_up().then_some(Action::Reconnect);
         complaint.into_iter().chain(reconnect).chain([Action::Wait(pause)]).collect()
     }
@@ -600,7 +600,7 @@ impl State {
             self.reload = Reload::Starting(options.clone());
         }
         self.phase = Phase::Starting;
-        self.turn = if options.max_wait.is_some() { Turn::Without } else { Turn::Held };
+        self.turn = if options.max_wait.is_some() { ConnectionTurn::Without } else { ConnectionTurn::Granted };
         if self.interim == Interim::Impossible {
             self.interim = Interim::None;
         }
@@ -630,7 +630,7 @@ mod tests {
         let mut state = State::default();
         let pauses = [9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 3600, 9].map(|seconds| {
             state.lose_drive(String::new());
-            state.pause(End {
+            state.pause(DaemonEnd {
                 served: Some(Duration::from_secs(seconds)),
                 is_in_order: false,
                 has_unmounted: false,

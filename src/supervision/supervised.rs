@@ -56,7 +56,7 @@ pub(crate) fn make_way() -> Result<()> {
     let mut command = Command::new(words.next().unwrap_or_default());
     command.args(words.filter(|word| !word.as_encoded_bytes().starts_with(launch::HANDED.as_bytes())));
     command.env(launch::APPLIES_TENANTS, "false");
-    trial::ask(&mut command).map_err(|e| e.context("the installed program could not serve the mount"))?;
+    trial::run(&mut command).map_err(|e| e.context("the installed program could not serve the mount"))?;
     rustix::process::kill_process(rustix::process::getpid(), signals::HAND_OVER)
         .map_err(|e| Error::os("cannot release the mount", e))
 }

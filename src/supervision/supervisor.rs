@@ -22,7 +22,7 @@ use super::child::{Child, Report};
 use super::give_back::GiveBack;
 use super::running_daemon::RunningDaemon;
 use super::setup::Setup;
-use super::state::{Action, End, Event, Exit, Interim, LOOK_PAUSE, Look, Options, Start, State, Turn};
+use super::state::{Action, DaemonEnd, Event, Exit, Interim, LOOK_PAUSE, PolledFacts, Options, Start, State, ConnectionTurn};
 use super::trial;
 use super::watchdog::{Expect, Watchdog};
 use crate::channels::mailbox::{Answer, Mailbox};
@@ -48,7 +48,7 @@ enum Input {
     /// A report about the daemon or interim daemon with this pid.
     Child(u32, Report),
     /// The result of a self-check that began while the daemon with this pid served.
-    Tried(Option<u32>, Result<()>),
+    TrialEnded(Option<u32>, Result<()>),
     Frozen,
 }
 
@@ -75,7 +75,7 @@ struct Supervisor<'a> {
     watchdog: Arc<Watchdog>,
     tell: Sender<Input>,
     /// When the last [`Action::Wait`] ends. `alarm` is when the last [`Action::SetAlarm`] ends.
-    due: Instant,
+    wait_ends_at: Instant,
     alarm: Instant,
     /// When [`Event::Stop`] is repeated.
     next_stop: Option<Instant>,
@@ -93,7 +93,7 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
     let _no_limit = memory::keep(memory::NO_LIMIT, &[])?;
     let _files = memory::keep(memory::FILES, &[])?;
     let running_pid = running.as_ref().map(|running| running.process.pid);
-    let stand_in = running_pid.and_then(StandInDir::of);
+    let stand_in = running_pid.and_then(StandInDir::of_process);
     let _outline = match running_pid.and_then(|pid| memory::find(pid, memory::OUTLINE)) {
         Some(inherited) => inherited,
         None => memory::keep(memory::OUTLINE, &[])?,
@@ -124,7 +124,7 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
         store_claim: None,
         watchdog,
         tell,
-        due: Instant::now(),
+        wait_ends_at: Instant::now(),
         alarm: Instant::now(),
         next_stop: None,
     };
@@ -183,14 +183,14 @@ impl Supervisor<'_> {
         let wait =
             timer.as_ref().map_or(Duration::MAX, |(at, _)| at.saturating_duration_since(Instant::now()));
         match (inputs.recv_timeout(wait), timer) {
-            (Ok(input), _) => self.hear(input),
-            (Err(_), Some((_, timer))) => self.ring(&timer),
+            (Ok(input), _) => self.on_input(input),
+            (Err(_), Some((_, timer))) => self.on_timer(&timer),
             (Err(_), None) => Ok(None),
         }
     }
 
     fn next_timer(&self) -> Option<(Instant, Timer)> {
-        let next_look = self.due.min(Instant::now() + LOOK_PAUSE);
+        let next_look = self.wait_ends_at.min(Instant::now() + LOOK_PAUSE);
         let timers = [
             ((!self.state.has_daemon()).then_some(next_look), Timer::Look),
             ((self.state.interim == Interim::Due).then_some(self.alarm), Timer::Alarm),
@@ -214,9 +214,9 @@ impl Supervisor<'_> {
         Ok(self.state.serves_on_probation() && (is_alone() || self.is_claimed()?))
     }
 
-    fn ring(&mut self, timer: &Timer) -> Result<Option<Event>> {
+    fn on_timer(&mut self, timer: &Timer) -> Result<Option<Event>> {
         Ok(Some(match (timer, &mut self.interim) {
-            (Timer::Look, _) => Event::Looked(self.look()?),
+            (Timer::Look, _) => Event::Polled(self.poll_facts()?),
             (Timer::Alarm, _) => {
                 let is_ours = self.connection.is_alive() && !self.offer.is_taken()?;
                 Event::Alarm { is_free: is_ours && self.offer.withhold()? }
@@ -232,71 +232,71 @@ impl Supervisor<'_> {
         }))
     }
 
-    fn hear(&mut self, input: Input) -> Result<Option<Event>> {
+    fn on_input(&mut self, input: Input) -> Result<Option<Event>> {
         let daemon = pid_of(self.daemon.as_ref());
         Ok(Some(match input {
-            Input::Child(pid, report) if Some(pid) == daemon => return self.hear_daemon(report),
+            Input::Child(pid, report) if Some(pid) == daemon => return self.on_daemon_report(report),
             Input::Child(pid, report) if Some(pid) == pid_of(self.interim.as_ref()) => {
-                return self.hear_interim(report);
+                return self.on_interim_report(report);
             }
             Input::Asked => Event::Asked,
             Input::Stop => self.stop_event()?,
-            Input::Tried(during, found) if during == daemon => {
+            Input::TrialEnded(during, found) if during == daemon => {
                 let found = found.and_then(|()| self.setup.place.refuse_mounts_inside());
-                Event::Tried(found.err().map(|e| e.to_string()))
+                Event::TrialEnded(found.err().map(|e| e.to_string()))
             }
             Input::Frozen if self.watchdog.is_frozen() => {
-                let waits_for_disk = daemon.is_some_and(threads::wait_for_disk);
+                let waits_for_disk = daemon.is_some_and(threads::any_waits_for_disk);
                 Event::Frozen { has_let_go: self.connection.was_let_go(), waits_for_disk }
             }
-            Input::Child(..) | Input::Tried(..) | Input::Frozen => return Ok(None),
+            Input::Child(..) | Input::TrialEnded(..) | Input::Frozen => return Ok(None),
         }))
     }
 
-    fn hear_daemon(&mut self, report: Report) -> Result<Option<Event>> {
+    fn on_daemon_report(&mut self, report: Report) -> Result<Option<Event>> {
         let Some(daemon) = &mut self.daemon else { return Ok(None) };
         match report {
-            Report::Said(Line::Progress { phase, count }) => {
+            Report::WroteLine(Line::Progress { phase, count }) => {
                 self.watchdog.note_progress();
                 self.setup.audience.progress(&phase, count);
             }
-            Report::Said(Line::Answer(answer)) => self.connection.note_answer(answer),
-            Report::Said(Line::Failed(sentence)) => daemon.refusal = Some(sentence),
-            Report::Said(Line::Opened) => return Ok(Some(Event::Opened)),
-            Report::Said(Line::Ready) => {
+            Report::WroteLine(Line::Answer(answer)) => self.connection.note_answer(answer),
+            Report::WroteLine(Line::Failed(sentence)) => daemon.refusal = Some(sentence),
+            Report::WroteLine(Line::Opened) => return Ok(Some(Event::Opened)),
+            Report::WroteLine(Line::Ready) => {
                 daemon.live_since = Some(Instant::now());
-                self.stand_in = StandInDir::of(daemon.process.pid);
+                self.stand_in = StandInDir::of_process(daemon.process.pid);
                 self.continues_mount = self.stand_in.is_none();
-                return Ok(Some(Event::Ready { has_lost_place: self.has_lost_place()? }));
+                return Ok(Some(Event::Ready { has_lost_mountpoint: self.has_lost_mountpoint()? }));
             }
-            Report::Said(Line::Released) => {
+            Report::WroteLine(Line::Released) => {
                 self.watchdog.expect(Expect::Progress { failed_starts: 0 });
                 return Ok(Some(Event::Released));
             }
-            Report::Said(Line::StandIn(name)) => {
+            Report::WroteLine(Line::StandIn(name)) => {
                 daemon.stand_in_cause = StandInCause::named(&name);
                 if daemon.live_since.is_some() && !self.state.is_stopping {
                     self.setup.service.note_stand_in(daemon.stand_in_cause);
                     self.setup.service.status(&format!("Serving {}", self.setup.place.mountpoint.display()));
                 }
             }
-            Report::Said(Line::Outage(cause)) => return Ok(Some(Event::Outage(cause))),
+            Report::WroteLine(Line::Outage(cause)) => return Ok(Some(Event::Outage(cause))),
             Report::Ended(status) => return self.end_daemon(status, None).map(Some),
         }
         Ok(None)
     }
 
-    fn hear_interim(&mut self, report: Report) -> Result<Option<Event>> {
+    fn on_interim_report(&mut self, report: Report) -> Result<Option<Event>> {
         let Some(interim) = &mut self.interim else { return Ok(None) };
         match report {
-            Report::Said(Line::Answer(answer)) => self.connection.note_answer(answer),
-            Report::Said(Line::Failed(sentence)) => interim.refusal = Some(sentence),
-            Report::Said(Line::Ready) if !interim.is_killed => {
+            Report::WroteLine(Line::Answer(answer)) => self.connection.note_answer(answer),
+            Report::WroteLine(Line::Failed(sentence)) => interim.refusal = Some(sentence),
+            Report::WroteLine(Line::Ready) if !interim.is_killed => {
                 interim.deadline = None;
-                self.stand_in = StandInDir::of(interim.process.pid);
-                return Ok(Some(Event::InterimReady { has_lost_place: self.has_lost_place()? }));
+                self.stand_in = StandInDir::of_process(interim.process.pid);
+                return Ok(Some(Event::InterimReady { has_lost_mountpoint: self.has_lost_mountpoint()? }));
             }
-            Report::Said(_) => {}
+            Report::WroteLine(_) => {}
             Report::Ended(status) => {
                 return self.end_interim(status.filter(|status| !status.success()).map(ending)).map(Some);
             }
@@ -306,7 +306,7 @@ impl Supervisor<'_> {
 
     fn stop_event(&mut self) -> Result<Event> {
         self.next_stop = None;
-        let may_return = self.predecessor.as_ref().is_some_and(|it| self.give_back.may_come(it));
+        let may_return = self.predecessor.as_ref().is_some_and(|it| self.give_back.may_still_claim(it));
         Ok(Event::Stop { has_heir: may_return || self.is_claimed()? })
     }
 
@@ -322,12 +322,12 @@ impl Supervisor<'_> {
         let daemon = self.daemon.take();
         let served = daemon.as_ref().and_then(|daemon| daemon.live_since).map(|since| since.elapsed());
         let refusal = daemon.and_then(|daemon| daemon.refusal).or(failure);
-        let has_let_go = self.state.turn != Turn::Held || self.connection.was_let_go();
+        let has_let_go = self.state.turn != ConnectionTurn::Granted || self.connection.was_let_go();
         let is_in_order = status.map_or(has_let_go, |status| status.success());
         let place = &self.setup.place;
         let is_in_place =
             mountinfo::read()?.iter().any(|m| place.is_replaced(m) && m.mountpoint == place.mountpoint);
-        Ok(Event::Ended(End {
+        Ok(Event::Ended(DaemonEnd {
             served,
             is_in_order,
             has_unmounted: served.is_some()
@@ -349,21 +349,21 @@ impl Supervisor<'_> {
         Ok(Event::InterimEnded)
     }
 
-    fn look(&self) -> Result<Look> {
+    fn poll_facts(&self) -> Result<PolledFacts> {
         let is_listed = mountinfo::read()?.iter().any(|mount| self.setup.place.is_replaced(mount));
-        Ok(Look {
+        Ok(PolledFacts {
             // A successor confirms before it releases its claim, so the claim is read first.
             is_claimed: self.is_claimed()?,
             has_recalled: self.give_back.has_recalled(),
             is_taken: self.offer.is_taken()?,
             is_unmounted: !is_listed && !self.connection.is_alive(),
-            has_lost_place: !self.state.is_stopping && self.has_lost_place()?,
+            has_lost_mountpoint: !self.state.is_stopping && self.has_lost_mountpoint()?,
             is_awaited: self.mailbox.is_awaited()?,
-            is_due: Instant::now() >= self.due,
+            is_due: Instant::now() >= self.wait_ends_at,
         })
     }
 
-    fn has_lost_place(&self) -> Result<bool> {
+    fn has_lost_mountpoint(&self) -> Result<bool> {
         Ok(self.state.has_served && self.connection.is_unseen() && !self.setup.place.has_own_mount()?)
     }
 
@@ -388,10 +388,10 @@ impl Supervisor<'_> {
                 Err(e) => log::error!("the watchdog keeps its old limit: {e}"),
             },
             Action::ReadMailbox => {
-                return Ok(Some(Event::Mail(self.mailbox.take()?.as_deref().map(self.setup.options_of))));
+                return Ok(Some(Event::MailboxRead(self.mailbox.take()?.as_deref().map(self.setup.options_of))));
             }
             Action::TryOut(options) => {
-                return Ok(self.try_out(&options).err().map(|e| Event::Tried(Some(e.to_string()))));
+                return Ok(self.try_out(&options).err().map(|e| Event::TrialEnded(Some(e.to_string()))));
             }
             Action::HandOver => self.signal(signals::HAND_OVER),
             Action::Decline(why) => {
@@ -427,19 +427,19 @@ impl Supervisor<'_> {
                 let why = format!("the daemon has {what} for {:.0?} and is killed", self.watchdog.silence());
                 self.kill(why, self.state.options.may_lack_drive);
             }
-            Action::Spare => self.watchdog.note_progress(),
+            Action::RestartWatchdog => self.watchdog.note_progress(),
             Action::Resume => {
                 log::warn!("another supervisor failed to take the mount over, so this one keeps it");
                 // Skip one incarnation number, since the failed successor may have given it to its own daemon.
                 self.connection.hand();
             }
             Action::Reconnect if !self.connection.is_unseen() => self.reconnect()?,
-            Action::Complain(what, how, pause) => {
+            Action::ReportDeath(what, how, pause) => {
                 let when = if pause.is_zero() { "now".to_owned() } else { format!("in {pause:?}") };
                 log::error!("the daemon {what} ({how}); a new daemon takes its mount over {when}");
                 self.setup.service.status(&format!("The daemon {what} and is started again: {how}"));
             }
-            Action::Wait(pause) => self.due = Instant::now() + pause,
+            Action::Wait(pause) => self.wait_ends_at = Instant::now() + pause,
             Action::Reconnect | Action::Exit(_) => {}
         }
         Ok(None)
@@ -559,7 +559,7 @@ impl Supervisor<'_> {
         let tell = self.tell.clone();
         let what = format!("{} could not serve it", self.setup.program.display());
         let during = pid_of(self.daemon.as_ref());
-        let tried = move || Input::Tried(during, trial::ask(&mut command).map_err(|e| e.context(what)));
+        let tried = move || Input::TrialEnded(during, trial::run(&mut command).map_err(|e| e.context(what)));
         spawn("trial", move || drop(tell.send(tried())))
     }
 
@@ -605,7 +605,7 @@ impl Supervisor<'_> {
                     Ok(())
                 }
             }
-            Exit::Over { unmounts } => {
+            Exit::Unmounted { unmounts } => {
                 // The daemon may have been told to end before it could unmount.
                 let own = mountinfo::read()?.into_iter().find(|mount| place.is_replaced(mount));
                 own.filter(|mount| unmounts && mount.mountpoint == place.mountpoint)

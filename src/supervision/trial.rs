@@ -13,13 +13,13 @@ use crate::sync::spawn;
 const TRIAL_WAIT: Duration = Duration::from_secs(30);
 
 /// Runs `command` with `--trial`. Fails unless the program reports in time that it could serve the mount.
-pub(super) fn ask(command: &mut Command) -> Result<()> {
+pub(super) fn run(command: &mut Command) -> Result<()> {
     let failed = |e| Error::os("it cannot be started", e);
     let mut child =
         command.arg(launch::TRIAL).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(failed)?;
     let stdout = child.stdout.take().expect("stdout is piped");
     let (sender, receiver) = channel();
-    spawn("trial", move || drop(sender.send(pipe::outcome(stdout, |_, _| {}))))?;
+    spawn("trial", move || drop(sender.send(pipe::read_outcome(stdout, |_, _| {}))))?;
     let Ok(outcome) = receiver.recv_timeout(TRIAL_WAIT) else {
         child.kill().map_err(failed)?;
         let why = format!("its self-check did not finish within {TRIAL_WAIT:?}");
@@ -47,7 +47,7 @@ mod tests {
         let says = |script: &str| {
             let mut command = Command::new("sh");
             command.args(["-c", script]);
-            ask(&mut command).map_err(|e| e.to_string())
+            run(&mut command).map_err(|e| e.to_string())
         };
         assert_eq!(says("echo progress x 1; echo ready"), Ok(()));
         assert_eq!(says("echo error: no such store; exit 1"), Err("no such store".to_owned()));

@@ -20,7 +20,7 @@ const LONGEST_ASK_PAUSE: Duration = Duration::from_secs(5);
 /// Tracks how long the daemon has neither answered a request nor reported progress.
 pub(super) struct Watchdog {
     limit: Option<Duration>,
-    times: Mutex<Times>,
+    times: Mutex<SilenceClock>,
 }
 
 /// What the watchdog expects of the daemon.
@@ -34,7 +34,7 @@ pub(super) enum Expect {
     Answers,
 }
 
-struct Times {
+struct SilenceClock {
     expected: Expect,
     /// When the expectation began, or the daemon last made progress.
     since: Instant,
@@ -50,9 +50,9 @@ impl Watchdog {
         service: Arc<Service>,
         on_frozen: impl Fn() + Send + 'static,
     ) -> Result<Arc<Watchdog>> {
-        let times = Times { expected: Expect::Nothing, since: Instant::now(), asked_at: None };
+        let times = SilenceClock { expected: Expect::Nothing, since: Instant::now(), asked_at: None };
         let watchdog = Arc::new(Watchdog { limit, times: Mutex::new(times) });
-        let ping_interval = service.watchdog();
+        let ping_interval = service.ping_interval();
         let pauses = [ping_interval, limit.map(|limit| limit / 4)];
         let Some(pause) = pauses.into_iter().flatten().min() else { return Ok(watchdog) };
         repeat("watchdog-ask", pause.min(LONGEST_ASK_PAUSE), &watchdog, move |asker| {
@@ -70,7 +70,7 @@ impl Watchdog {
             // A restart by the service manager ends the mount, so stop pinging only if we will not replace the daemon.
             let needs_manager = limit.is_none() && timer.expects_answers() && timer.silence() >= tick;
             if ping_interval.is_some() && !needs_manager {
-                service.well();
+                service.ping_watchdog();
             }
             if timer.is_frozen() {
                 on_frozen();

@@ -36,7 +36,7 @@ pub(super) struct Evictor<'a> {
     pub(super) batch: usize,
 }
 
-pub(super) struct Took {
+pub(super) struct LoadTimes {
     pub(super) elapsed: Duration,
     /// The processor time that this whole process has used.
     pub(super) processor: Duration,
@@ -44,16 +44,16 @@ pub(super) struct Took {
 
 /// How many operations all threads together have begun and ended.
 #[derive(Default)]
-struct Counts {
+struct OperationCounts {
     begun: AtomicUsize,
     ended: AtomicUsize,
 }
 
 impl Load<'_> {
     /// Runs the load. Its time leaves out the start and end of the threads, and the filling and checking of their buffers.
-    pub(super) fn run(&self) -> Result<Took> {
+    pub(super) fn run(&self) -> Result<LoadTimes> {
         let content = &content(self.value_bytes);
-        let counts = &Counts::default();
+        let counts = &OperationCounts::default();
         let key_of = |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(cannot("use", path));
         let keys = &self.paths.iter().map(key_of).collect::<Result<Vec<_>>>()?;
         // Threads wait at a lock, and report by dropping a sender. A barrier would hang if one of them could not start.
@@ -97,7 +97,7 @@ impl Load<'_> {
             let used = processor_time();
             drop(before_start);
             worked.iter().for_each(drop);
-            let took = Took { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
+            let took = LoadTimes { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
             drop(before_finish);
             for thread in threads {
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
@@ -110,7 +110,7 @@ impl Load<'_> {
         &self,
         client: &mut Client,
         keys: &[CString],
-        counts: &Counts,
+        counts: &OperationCounts,
         batch_due: &Sender<()>,
     ) -> Result<()> {
         let total = keys.len() * self.repeats;

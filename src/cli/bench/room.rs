@@ -18,13 +18,13 @@ const QUOTA_PARTS: u64 = 2;
 const DISK_PARTS: u64 = 4;
 
 /// How many values fit under the tightest limit, and the name of that limit.
-pub(super) struct Room {
+pub(super) struct FreeRoom {
     pub(super) values: usize,
     pub(super) limit: &'static str,
 }
 
 /// Measures the room for values of this size.
-pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
+pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<FreeRoom> {
     let status = target.status()?;
     if status.options.is_none() {
         let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
@@ -71,5 +71,5 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
         ("the disk's number of inodes", below_high(inodes, files) / DISK_PARTS / FILES_A_VALUE),
     ];
     let (limit, values) = limits.into_iter().min_by_key(|&(_, values)| values).unwrap_or_default();
-    Ok(Room { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
+    Ok(FreeRoom { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
 }

@@ -68,7 +68,7 @@ pub(super) struct Row {
     pub(super) times: [Duration; 2],
 }
 
-pub(super) struct Measured {
+pub(super) struct RoundResults {
     /// The puts, the gets of one prompt, and the parallel gets. Their `values` are 0 if not even one value had room.
     pub(super) rows: [Row; 3],
     /// The limit that made a round smaller, if any did.
@@ -84,7 +84,7 @@ pub(super) struct Rounds<'a> {
 
 impl Rounds<'_> {
     /// Runs rounds for about `time`, and at least one if there is room. Calls `on_turn` before each side's turn.
-    pub(super) fn run(&self, time: Duration, mut on_turn: impl FnMut()) -> Result<Measured> {
+    pub(super) fn run(&self, time: Duration, mut on_turn: impl FnMut()) -> Result<RoundResults> {
         let engine = self.engine.name;
         let value_bytes = self.value_bytes;
         let blank = [("put", false), ("get", false), ("get", true)].map(|(operation, is_parallel_get)| Row {
@@ -94,7 +94,7 @@ impl Rounds<'_> {
             value_bytes,
             ..Row::default()
         });
-        let mut measured = Measured { rows: blank.clone(), cramped_by: None };
+        let mut measured = RoundResults { rows: blank.clone(), cramped_by: None };
         let began = Instant::now();
         let mut wanted = FEWEST_VALUES;
         let mut sides = [Side::Mount, Side::Filesystem];

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::live::{Live, WAIT};
+use super::live::{LiveMount, WAIT};
 use super::node::is_volume;
 use super::probe::{Rights, User};
 use super::report::{Finding, ok, problem, warning};
@@ -42,7 +42,7 @@ pub(super) fn parse_user(text: &str) -> Result<User> {
 }
 
 /// Checks where the user `given`, or else the caller, can write. At the root of a mount, one writable tenant is enough.
-pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
+pub(super) fn check(live: &LiveMount, given: Option<&User>) -> Vec<Finding> {
     let caller = caller();
     let user = given.unwrap_or(&caller);
     if live.mount.is_read_only {
@@ -55,7 +55,7 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
         true => live.tenants().into_iter().map(|(dir, _)| dir).collect(),
         false => vec![live.place.to_owned()],
     };
-    let all = match ask(dirs, user).and_then(|all| with_fs_groups(all, user)) {
+    let all = match probe_rights(dirs, user).and_then(|all| with_fs_groups(all, user)) {
         Ok(all) => all,
         Err(e) if e.kind() == Kind::NotPermitted => {
             return vec![problem(
@@ -66,21 +66,21 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
         Err(e) => return vec![problem(e.to_string(), "name the mountpoint, or a tenant's directory in it")],
     };
     let exposed = readable_by_others(live, &all);
-    let mut found = writers(live, user, given.is_some(), all);
+    let mut found = write_access_findings(live, user, given.is_some(), all);
     found.extend(exposed);
     found.extend(slow_paths(live));
     found
 }
 
 /// Notes if each path costs ordinary users a request for the root's ACL. It is no warning, as containers are spared.
-fn slow_paths(live: &Live) -> Option<Finding> {
+fn slow_paths(live: &LiveMount) -> Option<Finding> {
     let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
-    let (_, rights) = ask(vec![top], &caller()).ok()?.pop()?;
+    let (_, rights) = probe_rights(vec![top], &caller()).ok()?.pop()?;
     root_acl::advice(live.status, live.mount, rights.mode).map(ok)
 }
 
 /// Warns of the tenants among `dirs` that every user can enter, since engines make their files readable for all.
-fn readable_by_others(live: &Live, dirs: &[(PathBuf, Rights)]) -> Option<Finding> {
+fn readable_by_others(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Finding> {
     // Every store has the tenant `default`, which exposes nothing until somebody uses it.
     let tenants = live.tenants().into_iter().filter(|(_, it)| it.name != DEFAULT_TENANT || it.keys != 0);
     let in_use: HashSet<_> = tenants.map(|(dir, _)| dir).collect();
@@ -98,9 +98,9 @@ fn readable_by_others(live: &Live, dirs: &[(PathBuf, Rights)]) -> Option<Finding
 }
 
 /// The directory and the name of each tenant that other users cannot enter. [`check`] reports a failure.
-pub(super) fn private_tenants<'a>(live: &'a Live) -> Vec<(PathBuf, &'a str)> {
+pub(super) fn private_tenants<'a>(live: &'a LiveMount) -> Vec<(PathBuf, &'a str)> {
     let tenants = live.tenants();
-    let found = ask(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &caller()).unwrap_or_default();
+    let found = probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &caller()).unwrap_or_default();
     let private = found.into_iter().zip(tenants).filter(|((_, rights), _)| rights.mode & libc::S_IXOTH == 0);
     private.map(|(_, (dir, tenant))| (dir, tenant.name.as_str())).collect()
 }
@@ -114,7 +114,7 @@ fn caller() -> User {
 }
 
 /// Says to which of `dirs` the user can write.
-fn writers(live: &Live, user: &User, is_given: bool, dirs: Vec<(PathBuf, Rights)>) -> Vec<Finding> {
+fn write_access_findings(live: &LiveMount, user: &User, is_given: bool, dirs: Vec<(PathBuf, Rights)>) -> Vec<Finding> {
     let (open, closed): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|(_, rights)| rights.can_write);
     let ids = format!("{}:{}", user.uid, user.gid);
     let refused = abridged(closed.iter().map(|(dir, Rights { owner, mode, .. })| {
@@ -165,7 +165,7 @@ fn with_fs_groups(mut all: Vec<(PathBuf, Rights)>, user: &User) -> Result<Vec<(P
     for (dir, rights) in &mut all {
         if !rights.can_write && is_volume(dir) && rights.mode & libc::S_ISGID != 0 {
             let member = User { groups: [&user.groups[..], &[rights.owner.1]].concat(), ..*user };
-            if let Some((_, with_group)) = ask(vec![dir.clone()], &member)?.pop() {
+            if let Some((_, with_group)) = probe_rights(vec![dir.clone()], &member)?.pop() {
                 *rights = Rights { fs_group: Some(rights.owner.1), ..with_group };
             }
         }
@@ -173,11 +173,11 @@ fn with_fs_groups(mut all: Vec<(PathBuf, Rights)>, user: &User) -> Result<Vec<(P
     Ok(all)
 }
 
-fn ask(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
+fn probe_rights(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
     let mut relay = Relay::start(Task::Rights, &dirs)?;
     let ask_one = |dir: PathBuf| {
-        relay.say(&serde_json::json!(user).to_string())?;
-        let rights = relay.hear(WAIT, &dir)?.map_err(cannot("check", &dir))?;
+        relay.send_line(&serde_json::json!(user).to_string())?;
+        let rights = relay.receive(WAIT, &dir)?.map_err(cannot("check", &dir))?;
         Ok((dir, rights))
     };
     dirs.into_iter().map(ask_one).collect()

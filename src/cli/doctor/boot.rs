@@ -8,7 +8,7 @@ use super::report::{Finding, warning};
 const STARTERS: [&str; 2] = ["docker.service", "podman-restart.service"];
 
 /// Warns of each such service that is enabled and does not wait for the unit of `daemon`. Without systemd there is no finding.
-pub(super) fn order(daemon: u32) -> Vec<Finding> {
+pub(super) fn check_start_order(daemon: u32) -> Vec<Finding> {
     let cgroups = std::fs::read_to_string(format!("/proc/{daemon}/cgroup")).unwrap_or_default();
     // A daemon that was started by hand has no unit. Nor has one in a container, which Docker or podman itself starts.
     let is_unit = |group: &&str| group.ends_with(".mount") || group.ends_with(".service");

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::live::Live;
+use super::live::LiveMount;
 use super::node::Node;
 use super::probe::Disk;
 use super::report::{Finding, ok, problem, warning};
@@ -21,17 +21,17 @@ pub(super) fn drive(
     mounts: &[MountEntry],
     store: &Path,
     disk: &Disk,
-    live: Option<&Live>,
+    live: Option<&LiveMount>,
 ) -> Option<Finding> {
     let drive = mountinfo::containing(mounts, store)?;
     let at = drive.mountpoint.display();
     let size = format_size(disk.bytes);
     let free = format_size(disk.free_bytes);
     let facts = format!("{} on {} at {at}, {free} of {size} free", drive.fstype, drive.source.display());
-    let node = Node::around(mounts);
+    let node = Node::detect(mounts);
     let is_root_disk = node.root_device == Some(drive.device);
     let is_unguarded =
-        |live: &Live| live.status.options.is_some() && !live.is_one_tenant() && !live.requires_drive();
+        |live: &LiveMount| live.status.options.is_some() && !live.is_one_tenant() && !live.requires_drive();
     let own_drive = "put the store on a drive of its own, with ext4 or XFS";
     Some(if drive.is_read_only {
         problem(format!("{facts}: it is read-only"), "see the kernel's log; repair it, and mount it again")
@@ -46,7 +46,7 @@ pub(super) fn drive(
         )
     } else if is_root_disk {
         warning(format!("{facts}: this is the root disk"), own_drive)
-    } else if !node.is_outside && live.is_some_and(is_unguarded) {
+    } else if !node.has_own_root && live.is_some_and(is_unguarded) {
         warning(
             format!("{facts}: without this drive, a start would use the disk below it"),
             format!("add --require-drive {0}, or DRIVE={0} for the unit", shell_word(&drive.mountpoint)),
@@ -56,11 +56,11 @@ pub(super) fn drive(
     })
 }
 
-pub(super) fn space(live: &Live, disk: &Disk) -> Vec<Finding> {
+pub(super) fn space(live: &LiveMount, disk: &Disk) -> Vec<Finding> {
     let quota = live.status.quota_bytes;
     let used = live.status.used_bytes.unwrap_or(0);
-    let held = [used, live.status.staged_bytes.unwrap_or(0), live.status.unlinked_bytes];
-    let room = held.into_iter().fold(disk.free_bytes, u64::saturating_add);
+    let occupied = [used, live.status.staged_bytes.unwrap_or(0), live.status.unlinked_bytes];
+    let room = occupied.into_iter().fold(disk.free_bytes, u64::saturating_add);
     let short =
         format!("the quota is {}, but the drive has room for {}", format_size(quota), format_size(room));
     let cure = "delete other files on the drive, or lower --size";
@@ -92,7 +92,7 @@ pub(super) fn space(live: &Live, disk: &Disk) -> Vec<Finding> {
     found
 }
 
-pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
+pub(super) fn memory(live: &LiveMount, daemon: Option<u32>) -> Finding {
     let Some(limit) = daemon.and_then(memory::limit_of) else {
         return warning(
             "not checked: the daemon's process cannot be seen",
@@ -118,7 +118,7 @@ pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
     ok(message)
 }
 
-fn keys_when_full(live: &Live) -> u64 {
+fn keys_when_full(live: &LiveMount) -> u64 {
     let keys = live.status.keys.unwrap_or(0);
     let used = live.status.used_bytes.unwrap_or(0);
     let value_bytes = if keys < SAMPLE_KEYS { USUAL_VALUE_BYTES } else { (used / keys).max(4096) };

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::live::Live;
+use super::live::LiveMount;
 use super::report::{Finding, ok, problem, warning};
 use crate::cli::shared::holders::proc_text;
 use crate::cli::shared::table::{counted, now_ms, since};
@@ -20,7 +20,7 @@ const ADD_PRESET: &str =
 const UPGRADE: &str =
     "systemctl reload fencefs@NAME; without the unit, repeat the whole mount command with --reload";
 
-pub(super) fn kernel(live: &Live) -> Finding {
+pub(super) fn kernel(live: &LiveMount) -> Finding {
     let lacking: String = live.status.lacking().map(|it| format!("; no {}", it.describe())).collect();
     let slow = format!("the kernel has passthrough, but the daemon copies all data{lacking}");
     let is_defect = |feature| matches!(feature, Feature::MissInvalidation | Feature::Invalidation);
@@ -43,7 +43,7 @@ pub(super) fn kernel(live: &Live) -> Finding {
 }
 
 /// Checks the lending of records. Only the client library borrows them, so a mount that cannot lend is no problem.
-pub(super) fn lending(live: &Live) -> Vec<Finding> {
+pub(super) fn lending(live: &LiveMount) -> Vec<Finding> {
     let Some(serving) = &live.status.serving else { return Vec::new() };
     let mut found = Vec::new();
     for (_, tenant) in live.tenants() {
@@ -75,7 +75,7 @@ fn refused_loans(tenant: &str, why: LoanRefusal) -> Finding {
     }
 }
 
-fn stand_in(live: &Live, cause: StandInCause) -> Finding {
+fn stand_in(live: &LiveMount, cause: StandInCause) -> Finding {
     let why = live.status.stand_in.as_deref().or(live.status.disk_error.as_deref()).unwrap_or_default();
     let message = format!("the mount serves {}: {why}", cause.circumstance());
     match cause {
@@ -103,7 +103,7 @@ fn stand_in(live: &Live, cause: StandInCause) -> Finding {
     }
 }
 
-pub(super) fn state(live: &Live) -> Vec<Finding> {
+pub(super) fn state(live: &LiveMount) -> Vec<Finding> {
     let status = live.status;
     let at = shell_word(&live.mount.mountpoint);
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
@@ -154,7 +154,7 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
     found
 }
 
-pub(super) fn options(live: &Live) -> Vec<Finding> {
+pub(super) fn options(live: &LiveMount) -> Vec<Finding> {
     let Some(given) = live.status.options.as_ref().map(|words| words.join(" ")) else {
         return vec![warning("this daemon does not report its options", UPGRADE)];
     };
@@ -187,7 +187,7 @@ pub(super) fn options(live: &Live) -> Vec<Finding> {
 }
 
 /// Suggests the options that let a stand-in serve. The check of the drive suggests `--require-drive`.
-fn stand_in_options(live: &Live) -> Vec<Finding> {
+fn stand_in_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     if live.option("--max-wait").is_none() {
         let finding = warning(
@@ -206,7 +206,7 @@ fn stand_in_options(live: &Live) -> Vec<Finding> {
 }
 
 /// Checks the unit's file as it is now, which the next start will read. No finding for a daemon without a unit.
-pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
+pub(super) fn unit(live: &LiveMount, daemon: u32) -> Vec<Finding> {
     let file = unit_file::of_process(&proc_text(daemon, "environ"), &proc_text(daemon, "cgroup"));
     // Another user's daemon must not choose the file that root reads.
     let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
@@ -220,7 +220,7 @@ pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
         .collect()
 }
 
-pub(super) fn traffic(live: &Live) -> Vec<Finding> {
+pub(super) fn traffic(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut totals = [0; 3];
     for (dir, tenant) in live.tenants() {

@@ -1,14 +1,14 @@
 //! Checks for the stores of a fleet that keep its removals from completing.
 
-use super::live::{Live, WAIT};
+use super::live::{LiveMount, WAIT};
 use super::report::{Finding, ok, warning};
 use crate::cli::shared::patience::{Task, ask};
-use crate::cli::shared::removal::{NAMED, Storage, root_for_advice};
+use crate::cli::shared::removal::{MAX_NAMED_STORES, Storage, root_for_advice};
 use crate::cli::shared::table::{counted, now_ms};
 use crate::printable::shell_word;
 
 /// Gives no finding outside a fleet, in a mount of one tenant, or while the coordinator has an error.
-pub(super) fn absent_stores(live: &Live) -> Vec<Finding> {
+pub(super) fn absent_stores(live: &LiveMount) -> Vec<Finding> {
     let has_coordinator = live.status.fleet_health.as_ref().is_some_and(|it| it.coordinator_error.is_none());
     if !has_coordinator || live.is_one_tenant() {
         return Vec::new();
@@ -25,18 +25,18 @@ pub(super) fn absent_stores(live: &Live) -> Vec<Finding> {
     absent.sort_by_key(Storage::rank);
     let root = root_for_advice(&live.mount.mountpoint);
     let mut found = Vec::new();
-    for store in absent.iter().take(NAMED) {
+    for store in absent.iter().take(MAX_NAMED_STORES) {
         let message = format!("every new removal waits for {}", store.described(now_ms()));
         found.push(warning(message, store.cure(&root)));
     }
-    if absent.len() > NAMED {
-        let more = counted((absent.len() - NAMED) as u64, "more absent store");
+    if absent.len() > MAX_NAMED_STORES {
+        let more = counted((absent.len() - MAX_NAMED_STORES) as u64, "more absent store");
         found.push(warning(format!("removals wait for {more}"), see_status));
     }
     found
 }
 
-fn read_fleet(live: &Live) -> Result<Vec<Storage>, Box<dyn std::error::Error>> {
+fn read_fleet(live: &LiveMount) -> Result<Vec<Storage>, Box<dyn std::error::Error>> {
     let text = ask::<String>(Task::Fleet, &live.mount.mountpoint, WAIT)??;
     Ok(text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
 }

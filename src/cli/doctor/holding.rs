@@ -55,8 +55,8 @@ pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEnt
             ),
         });
     }
-    let mut users = mount.map_or_else(Vec::new, |mount| holders::of(mount.device));
-    users.retain(|holder| holder.pid != std::process::id() && !holder.is_left_behind);
+    let mut users = mount.map_or_else(Vec::new, |mount| holders::of_device(mount.device));
+    users.retain(|holder| holder.pid != std::process::id() && !holder.is_abandoned_relay);
     if !users.is_empty() {
         found.push(ok(format!("in use by {}", holders::describe(&users))));
     }

@@ -9,14 +9,14 @@ use crate::os::mountinfo::MountEntry;
 /// How long the doctor waits for one answer of a daemon or a drive.
 pub(super) const WAIT: Duration = Duration::from_secs(5);
 
-pub(super) struct Live<'a> {
+pub(super) struct LiveMount<'a> {
     pub(super) mount: &'a MountEntry,
     /// The directory that the user named: the mountpoint, or one below it.
     pub(super) place: &'a Path,
     pub(super) status: &'a Status,
 }
 
-impl Live<'_> {
+impl LiveMount<'_> {
     pub(super) fn option(&self, name: &str) -> Option<&str> {
         self.status.option(name)
     }

@@ -30,7 +30,7 @@ use crate::error::Result;
 use crate::os::kernel;
 use crate::os::mountinfo::{self, MountEntry};
 use crate::printable::shell_word;
-use live::{Live, WAIT};
+use live::{LiveMount, WAIT};
 use probe::{Disk, User};
 use report::{Finding, Report, ok, problem, warning};
 
@@ -88,7 +88,7 @@ fn examine(
 ) -> Option<Value> {
     let (status, object) = read_status(mount).map_err(|finding| report.add("mount", [finding])).ok().unzip();
     report.add("build", build(status.as_ref()));
-    let live = status.as_ref().map(|status| Live { mount, place, status });
+    let live = status.as_ref().map(|status| LiveMount { mount, place, status });
     if let Some(live) = &live {
         let at = mount.mountpoint.display();
         let store = mount.source.display();
@@ -118,7 +118,7 @@ fn examine(
         report.add("space", capacity::space(&live, disk));
         report.add("memory", [capacity::memory(&live, daemon)]);
         report.add("unit", daemon.into_iter().flat_map(|pid| daemon::unit(&live, pid)));
-        report.add("unit", daemon.into_iter().flat_map(boot::order));
+        report.add("unit", daemon.into_iter().flat_map(boot::check_start_order));
         report.add(
             "tenants",
             daemon.into_iter().flat_map(|pid| tenants::file(&live, pid, &access::private_tenants(&live))),

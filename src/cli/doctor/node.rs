@@ -9,11 +9,11 @@ pub(super) struct Node {
     /// The device of the machine's root disk.
     pub(super) root_device: Option<(u32, u32)>,
     /// Whether this process has another root than the machine. Each volume is then a mount, even without a drive.
-    pub(super) is_outside: bool,
+    pub(super) has_own_root: bool,
 }
 
 impl Node {
-    pub(super) fn around(own: &[MountEntry]) -> Self {
+    pub(super) fn detect(own: &[MountEntry]) -> Self {
         let root_of = |mounts: &[MountEntry]| {
             mountinfo::topmost(mounts, Path::new("/")).map(|root| (root.device, root.root.clone()))
         };
@@ -21,13 +21,13 @@ impl Node {
             std::fs::read("/proc/1/mountinfo").ok().and_then(|text| root_of(&mountinfo::parse(&text)));
         let own = root_of(own);
         let root = of_first.or_else(|| own.clone());
-        Node { is_outside: root != own, root_device: root.map(|(device, _)| device) }
+        Node { has_own_root: root != own, root_device: root.map(|(device, _)| device) }
     }
 }
 
 /// Whether the doctor runs in a Kubernetes pod beside the daemon, where there is no systemd and no shell.
 pub(super) fn is_daemon_set(own: &[MountEntry]) -> bool {
-    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() && Node::around(own).is_outside
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() && Node::detect(own).has_own_root
 }
 
 /// Whether a tenant's directory is a volume of the Kubernetes driver.

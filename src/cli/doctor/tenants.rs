@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use super::live::Live;
+use super::live::LiveMount;
 use super::node::is_volume;
 use super::report::{Finding, ok, problem, warning};
 use crate::cli::shared::holders::abridged;
@@ -17,7 +17,7 @@ const MOST_NAMED: usize = 10;
 
 /// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
 /// `private` has the directory and the name of each tenant that is closed to other users.
-pub(super) fn file(live: &Live, daemon: u32, private: &[(PathBuf, &str)]) -> Vec<Finding> {
+pub(super) fn file(live: &LiveMount, daemon: u32, private: &[(PathBuf, &str)]) -> Vec<Finding> {
     if live.option("--tenants").is_none() {
         return Vec::from_iter(undeclared(live, private, &[]));
     }
@@ -30,13 +30,13 @@ pub(super) fn file(live: &Live, daemon: u32, private: &[(PathBuf, &str)]) -> Vec
         Ok(file) => file,
         Err(e) => return vec![problem(e.to_string(), "mend the file, or the next start or reload fails")],
     };
-    let stored = tenant_changes::stored(&file, &seen(&live.mount.source));
+    let stored = tenant_changes::stored_settings(&file, &seen(&live.mount.source));
     let misfits = live.status.tenants.iter().filter(|it| it.misfit.is_some());
     let misfits: HashSet<_> = misfits.map(|it| it.name.as_str()).collect();
     let fitting = file.tenants.iter().zip(stored).filter(|(it, _)| !misfits.contains(it.tenant.as_str()));
     let differing = fitting.filter_map(|(declared, stored)| {
         let tenant = &declared.tenant;
-        let wanted = tenant_changes::pending(declared, stored)?;
+        let wanted = tenant_changes::pending_settings(declared, stored)?;
         Some(match stored {
             Some(_) => {
                 format!("change tenant {tenant}: {}", tenant_changes::differences(stored, wanted).join(", "))
@@ -51,7 +51,7 @@ pub(super) fn file(live: &Live, daemon: u32, private: &[(PathBuf, &str)]) -> Vec
 }
 
 /// Warns of private tenants whose mode the tenants file does not declare. After a boot, a stand-in knows only that file.
-fn undeclared(live: &Live, private: &[(PathBuf, &str)], declarations: &[Declaration]) -> Option<Finding> {
+fn undeclared(live: &LiveMount, private: &[(PathBuf, &str)], declarations: &[Declaration]) -> Option<Finding> {
     let with_mode = declarations.iter().filter(|it| it.settings.mode.is_some());
     let declared: HashSet<_> = with_mode.map(|it| it.tenant.as_str()).collect();
     // Kubernetes volumes need no declaration, since the volume driver makes their tenants again.
@@ -77,7 +77,7 @@ fn root_of(daemon: u32) -> Option<PathBuf> {
 }
 
 /// Reports the tenants whose declared limits are not in force.
-pub(super) fn misfits(live: &Live) -> Vec<Finding> {
+pub(super) fn misfits(live: &LiveMount) -> Vec<Finding> {
     let cure = "change the tenants file or what the tenant holds, and reload";
     live.tenants().iter().filter_map(|(_, tenant)| Some(warning(tenant.misfit.as_ref()?, cure))).collect()
 }

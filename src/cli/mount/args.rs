@@ -14,7 +14,7 @@ use super::drive_check::{self, Drive, Fault};
 use super::options::preset::{self, Preset};
 use crate::channels::launch::Outage;
 use crate::cli::cannot;
-use crate::cli::shared::coordinator::WordsParser;
+use crate::cli::shared::coordinator::CoordinatorParser;
 use crate::cli::shared::progress::Progress;
 use crate::cli::shared::values::{OneOf, tenant};
 use crate::cli::shared::{coordinator, mountpoint};
@@ -203,7 +203,7 @@ pub(in crate::cli) struct MountArgs {
     /// Where to keep the requests of remove-all. `local` keeps them in the store. With
     /// etcd://HOST:PORT[,HOST:PORT...]/PREFIX they are kept in etcd, and every host that uses this address
     /// carries them out. For TLS, append ?ca=FILE&cert=FILE&key=FILE [default: local]
-    #[arg(long, value_parser = WordsParser, value_name = "LEDGER", help_heading = FLEET)]
+    #[arg(long, value_parser = CoordinatorParser, value_name = "LEDGER", help_heading = FLEET)]
     coordinator: Option<CoordinatorWords>,
     /// Read the etcd address and credentials from this file. It has one setting on each line: coordinator=,
     /// ca=, cert=, key=, user= or password=

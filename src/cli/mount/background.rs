@@ -29,16 +29,16 @@ pub(super) fn start(place: &MountPaths, argv: &[std::ffi::OsString]) -> Result<(
     let stdout = child.stdout.take().expect("stdout is piped");
     let stderr = collect(child.stderr.take().expect("stderr is piped"));
     let mut shown = Progress::new();
-    match pipe::outcome(stdout, move |phase, count| shown.update(phase, count)) {
+    match pipe::read_outcome(stdout, move |phase, count| shown.update(phase, count)) {
         Some(Ok(())) => {}
         Some(Err(e)) => return wait(&mut child).and(Err(e)),
         None => {
             let status = wait(&mut child)?;
             clean_up(place);
-            return Err(died(status, &stderr.recv_timeout(STDERR_WAIT).unwrap_or_default()));
+            return Err(death_error(status, &stderr.recv_timeout(STDERR_WAIT).unwrap_or_default()));
         }
     }
-    if let Err(e) = answers(place) {
+    if let Err(e) = wait_for_answer(place) {
         clean_up(place);
         child.kill().map_err(|e| Error::os("cannot stop the daemon", e))?;
         return wait(&mut child).and(Err(e));
@@ -62,7 +62,7 @@ fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
     receive
 }
 
-fn died(status: ExitStatus, stderr: &[u8]) -> Error {
+fn death_error(status: ExitStatus, stderr: &[u8]) -> Error {
     let how = ending(status);
     let text = String::from_utf8_lossy(stderr);
     // Keep two lines, since the first line of a panic gives only its location.
@@ -74,7 +74,7 @@ fn died(status: ExitStatus, stderr: &[u8]) -> Error {
 }
 
 /// Waits until the mount answers a stat of its root. Its device number proves nothing, since the kernel reuses numbers.
-fn answers(place: &MountPaths) -> Result<()> {
+fn wait_for_answer(place: &MountPaths) -> Result<()> {
     let (send, receive) = channel();
     let mountpoint = place.mountpoint.clone();
     // Stat in a thread, so that a daemon that hangs cannot block this command.
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn last_words_are_reported() {
-        let e = died(ExitStatus::from_raw(9), b"\n  first\nsecond\nthird\n").to_string();
+        let e = death_error(ExitStatus::from_raw(9), b"\n  first\nsecond\nthird\n").to_string();
         assert!(e.contains("signal 9") && e.contains("first second (run"), "{e}");
-        assert!(died(ExitStatus::from_raw(256), b"").to_string().contains("exit status 1"));
+        assert!(death_error(ExitStatus::from_raw(256), b"").to_string().contains("exit status 1"));
         assert_eq!(collect(&b"abc"[..]).recv().unwrap(), b"abc");
     }
 }

@@ -9,14 +9,14 @@ use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
 use super::in_force::FilesInForce;
-use super::on_signal::OnSignal;
+use super::on_signal::SignalHandler;
 use super::options::spelled;
-use super::options::table::{self, Shown};
+use super::options::table::{self, Visibility};
 use super::outline_file::OutlineFile;
 use super::reporter::Reporter;
 use super::start::{Served, Start};
 use super::tenants::PendingTenants;
-use super::tenants::in_place::InPlace;
+use super::tenants::in_place::InPlaceReloader;
 use super::{dead_mounts, drive_watch, logging, stand_in};
 use crate::channels::mailbox::Mailbox;
 use crate::channels::{memory, signals};
@@ -47,7 +47,7 @@ struct Daemon<'a> {
 }
 
 /// The settings that a daemon applies only once it has mounted, so that a failed start has evicted or changed nothing.
-struct Limits {
+struct LateSettings {
     sizes: MountSizes,
     tenants: PendingTenants,
     users: Result<Users>,
@@ -82,7 +82,7 @@ pub(super) fn serve(
     let served = start.open(&settings, &coordinator)?;
     // Close the inherited descriptors only now, since an option may have named one of them as a file to read.
     inherited.close();
-    let mut limits = Limits { sizes, tenants, users, coordinator, files };
+    let mut limits = LateSettings { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
         // Apply the tenants file before mounting, since containers have those tenants as volumes.
         limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
@@ -101,7 +101,7 @@ pub(super) fn serve(
     };
     daemon.describe(argv);
     let ran = daemon.mount_and_run(start.takeover.take(), metrics, limits);
-    let closed = reporter.during(|| served.close());
+    let closed = reporter.with_progress(|| served.close());
     if closed.is_ok() && !served.is_stand_in() {
         log::info!("the store {} is closed", start.place.store.display());
     }
@@ -121,10 +121,10 @@ impl Daemon<'_> {
     fn describe(&self, argv: &[OsString]) {
         let removals = self.served.removals();
         removals.report_replaced_stores(&self.place.mountpoint);
-        removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::Counter::new(self.place.clone())));
+        removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::DeadMountCounter::new(self.place.clone())));
         let options = spelled::in_force(argv, self.args.connection().is_some()).into_iter();
         *removals.options.lock() =
-            options.map(|word| (table::of_word(&word).shown == Shown::Everybody, word)).collect();
+            options.map(|word| (table::of_word(&word).shown == Visibility::Everybody, word)).collect();
         if !namespace::numbers_every_process() {
             log::warn!(
                 "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \
@@ -138,7 +138,7 @@ impl Daemon<'_> {
         &self,
         takeover: Option<Takeover>,
         metrics: Option<Listener>,
-        limits: Limits,
+        limits: LateSettings,
     ) -> Result<()> {
         let metrics = if metrics.is_none() { listen(self.args)? } else { metrics };
         let connection = takeover.as_ref().map(Takeover::connection);
@@ -187,12 +187,12 @@ impl Daemon<'_> {
     fn mount(&self, takeover: Option<Takeover>) -> Result<Mount> {
         let args = self.args;
         let removals = Arc::clone(self.served.removals());
-        let at = (&*self.place.mountpoint, replaced(self.place)?);
+        let at = (&*self.place.mountpoint, connection_to_replace(self.place)?);
         let settings = args.mount_settings(is_root());
         let loops = args.event_loops.map(usize::from);
         let mount = self
             .reporter
-            .during(|| Mount::with_idmap(removals, at, &settings, takeover, args.allow_idmap, loops))?;
+            .with_progress(|| Mount::with_idmap(removals, at, &settings, takeover, args.allow_idmap, loops))?;
         mount.set_direct_io(args.direct_io);
         mount.set_uncached_writes(args.uncached_writes);
         mount.set_defers_temp_files(args.defer_temp_files);
@@ -205,11 +205,11 @@ impl Daemon<'_> {
         mount: &Mount,
         stopper: &Stopper,
         mut caught: Signals,
-        limits: Limits,
+        limits: LateSettings,
     ) -> Result<JoinHandle<()>> {
-        let in_place = self.reporter.during(|| self.apply(mount, limits))?;
+        let in_place = self.reporter.with_progress(|| self.apply(mount, limits))?;
         self.start_watches(stopper)?;
-        let mut on_signal = OnSignal {
+        let mut on_signal = SignalHandler {
             stopper: stopper.clone(),
             in_place,
             reporter: Arc::clone(self.reporter),
@@ -229,7 +229,7 @@ impl Daemon<'_> {
         Ok(thread)
     }
 
-    fn apply(&self, mount: &Mount, mut limits: Limits) -> Result<InPlace> {
+    fn apply(&self, mount: &Mount, mut limits: LateSettings) -> Result<InPlaceReloader> {
         mount.set_lending(limits.users);
         if let Coordinator::Etcd(fleet) = &limits.coordinator
             && let Served::Interim(stand_in) | Served::WithoutDrive(stand_in, ..) = self.served
@@ -237,7 +237,7 @@ impl Daemon<'_> {
         {
             log::error!("the stand-in does not hear of its fleet's removals: {e}");
         }
-        let in_place = InPlace {
+        let in_place = InPlaceReloader {
             mailbox: Mailbox::new()?,
             store: Arc::clone(self.store()),
             declarer: mount.tenant_declarer(),
@@ -272,7 +272,7 @@ impl Daemon<'_> {
 }
 
 /// The connection of the dead mount that the new one replaces. Only root can do that, so for others it is detached now.
-fn replaced(place: &MountPaths) -> Result<Option<u32>> {
+fn connection_to_replace(place: &MountPaths) -> Result<Option<u32>> {
     if place.replaced.is_some() && !is_root() {
         let dead = mountinfo::at(&place.mountpoint)?.filter(|m| place.replaced == Some(m.device.1));
         dead.map_or(Ok(()), |mount| mount.detach())?;

@@ -14,14 +14,14 @@ use crate::supervision::place::MountPaths;
 const COUNT_LASTS: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(super) struct Counter {
+pub(super) struct DeadMountCounter {
     place: MountPaths,
     last: Mutex<Option<(Instant, u64)>>,
 }
 
-impl Counter {
-    pub(super) fn new(place: MountPaths) -> Counter {
-        Counter { place, last: Mutex::default() }
+impl DeadMountCounter {
+    pub(super) fn new(place: MountPaths) -> DeadMountCounter {
+        DeadMountCounter { place, last: Mutex::default() }
     }
 
     /// Counts the mount namespaces with a dead mount of the store. `None` while the live mount is not attached.
@@ -35,7 +35,7 @@ impl Counter {
     }
 }
 
-impl DeadMounts for Counter {
+impl DeadMounts for DeadMountCounter {
     fn holders(&self) -> u64 {
         let mut last = self.last.lock();
         // No mount of the store can die while this one lives, so a count of 0 is final.

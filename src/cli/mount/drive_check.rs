@@ -63,20 +63,20 @@ impl Drive {
 
     /// Checks the drive, and gives up when it hangs, or after `limit`.
     pub(super) fn fault(&self, limit: Duration) -> Option<Fault> {
-        let Ok(mut check) = Check::start(self) else {
+        let Ok(mut check) = RunningCheck::start(self) else {
             return self.check_here().err().map(|e| Fault { cause: e.to_string(), may_hang: false });
         };
         let began = Instant::now();
         while !check.has_ended(Duration::from_millis(100)) {
             if check.clock.has_run_out() || began.elapsed() >= limit {
-                return Some(Fault { cause: self.hangs(), may_hang: true });
+                return Some(Fault { cause: self.hang_message(), may_hang: true });
             }
         }
         check.cause().map(|cause| Fault { cause, may_hang: false })
     }
 
     /// The message that says that this drive hangs.
-    pub(super) fn hangs(&self) -> String {
+    pub(super) fn hang_message(&self) -> String {
         format!("the drive {} hangs (the kernel's log may say why)", self.path.display())
     }
 
@@ -105,20 +105,20 @@ pub(super) fn require_room(min_free_bytes: u64, disk_bytes: u64) -> Result<()> {
 }
 
 /// A running `fencefs check-drive` process. Dropping it kills the process.
-pub(super) struct Check {
+pub(super) struct RunningCheck {
     child: Child,
     process: Option<OtherProcess>,
     pub(super) clock: HangClock,
 }
 
-impl Check {
-    pub(super) fn start(drive: &Drive) -> Result<Check> {
+impl RunningCheck {
+    pub(super) fn start(drive: &Drive) -> Result<RunningCheck> {
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("fencefs").arg("check-drive").args([&drive.path, &drive.store]);
         command.arg(drive.min_free_bytes.to_string());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let child = command.spawn().map_err(cannot("check the drive", &drive.path))?;
-        Ok(Check { process: OtherProcess::open(child.id()), child, clock: HangClock::start(drive) })
+        Ok(RunningCheck { process: OtherProcess::open(child.id()), child, clock: HangClock::start(drive) })
     }
 
     pub(super) fn has_ended(&self, wait: Duration) -> bool {
@@ -133,7 +133,7 @@ impl Check {
     }
 }
 
-impl Drop for Check {
+impl Drop for RunningCheck {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.try_wait());

@@ -17,10 +17,10 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::drive_check::{Check, Drive, HangClock};
+use super::drive_check::{RunningCheck, Drive, HangClock};
 use super::outline_file::OutlineFile;
 use crate::channels::launch::DAMAGED_STORE;
-use crate::channels::pipe::Ready;
+use crate::channels::pipe::ParentPipe;
 use crate::error::Result;
 use crate::os::Timespec;
 use crate::store::{StandInCause, Store, StoreRoot};
@@ -44,7 +44,7 @@ pub(super) type WatchedStore = Arc<OnceLock<Weak<Store>>>;
 pub(super) fn watch_for_outage(
     drive: Drive,
     outline: Arc<OutlineFile>,
-    supervisor: Arc<Ready>,
+    supervisor: Arc<ParentPipe>,
 ) -> Result<WatchedStore> {
     let watched = WatchedStore::default();
     let for_checks = Arc::downgrade(&watched);
@@ -67,7 +67,7 @@ pub(super) fn watch_for_outage(
                 Ok(Some(cause)) => break cause,
                 Ok(None) => clock = None,
                 Err(_) if clock.get_or_insert_with(|| HangClock::start(&drive)).has_run_out() => {
-                    break drive.hangs();
+                    break drive.hang_message();
                 }
                 Err(_) => {}
             }
@@ -108,7 +108,7 @@ pub(super) fn await_return(
     drive: Drive,
     pause: Duration,
     stand_in: &Arc<Store>,
-    parent: Option<Arc<Ready>>,
+    parent: Option<Arc<ParentPipe>>,
 ) -> Result<()> {
     let tell = move |cause: StandInCause| parent.iter().for_each(|parent| parent.stand_in(cause.name()));
     stand_in.disk().stand_in_cause().into_iter().for_each(&tell);
@@ -152,16 +152,16 @@ pub(super) fn await_return(
 fn check_patiently(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
     let mount_id = || drive.mount().map(|mount| mount.id);
     let checked_mount = mount_id();
-    let mut check = match Check::start(drive) {
+    let mut check = match RunningCheck::start(drive) {
         Ok(check) => check,
         Err(e) => return Some(e.to_string()),
     };
     while !check.has_ended(TICK) {
         if mount_id() != checked_mount {
-            return Some(drive.hangs());
+            return Some(drive.hang_message());
         }
         if check.clock.has_run_out() {
-            report(&drive.hangs());
+            report(&drive.hang_message());
         }
     }
     check.cause()

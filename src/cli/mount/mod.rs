@@ -34,7 +34,7 @@ use rustix::thread::LinkNameSpaceType;
 
 use super::shared::{control_client, mountpoint, shrink_warning};
 use super::{Stop, cannot, complain};
-use crate::channels::pipe::Ready;
+use crate::channels::pipe::ParentPipe;
 use crate::config::Coordinator;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::EtcdLedger;
@@ -72,7 +72,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop
         false => daemon::serve(args, daemon_argv, &reporter, inherited),
     };
     if args.ready_pipe {
-        let ready = Arc::new(Ready::take()?);
+        let ready = Arc::new(ParentPipe::take()?);
         let served = match args.trial {
             true => try_out(args).and_then(|()| ready.live_here()),
             false => Reporter::new(args, Some(Arc::clone(&ready)), underlay).and_then(run_here),

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::outline_file::OutlineFile;
 use super::reporter::Reporter;
-use super::tenants::in_place::InPlace;
+use super::tenants::in_place::InPlaceReloader;
 use crate::channels::signals;
 use crate::cli::shared::containers;
 use crate::fuse::Stopper;
@@ -15,16 +15,16 @@ use crate::supervision::place::MountPaths;
 use crate::supervision::supervised;
 
 /// What the signal thread acts on.
-pub(super) struct OnSignal {
+pub(super) struct SignalHandler {
     pub(super) stopper: Stopper,
-    pub(super) in_place: InPlace,
+    pub(super) in_place: InPlaceReloader,
     pub(super) reporter: Arc<Reporter>,
     pub(super) place: MountPaths,
     /// Set if the daemon serves the store, and a stand-in may follow.
     pub(super) outline: Option<Arc<OutlineFile>>,
 }
 
-impl OnSignal {
+impl SignalHandler {
     pub(super) fn obey(&mut self, signal: Signal) {
         if self.stopper.has_left() {
             // The mount may be another daemon's by now.
@@ -55,7 +55,7 @@ impl OnSignal {
         if let Some(outline) = &self.outline {
             outline.update(&self.in_place.store, true);
         }
-        self.reporter.during(|| self.stopper.leave());
+        self.reporter.with_progress(|| self.stopper.leave());
         // An interim daemon must make way even if it cannot do so in order, as when the mount is detached.
         if self.is_interim() && !self.stopper.has_left() {
             std::process::exit(1);

@@ -40,13 +40,13 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         return Err(Error::new(Kind::NotFound, why));
     };
     let (running, running_argv) = crate::cli::parse_mount(command_line(supervisor.pid))?;
-    if let Some(option) = table::changed_for_good(&running, args) {
+    if let Some(option) = table::changed_fixed_option(&running, args) {
         let why = format!(
             "{option} cannot change while it is mounted (restart the service, or unmount and mount again)"
         );
         return Err(Error::new(Kind::Unsupported, why));
     }
-    let mailbox = Mailbox::of(supervisor.pid);
+    let mailbox = Mailbox::of_process(supervisor.pid);
     mailbox.iter().try_for_each(Mailbox::lock)?;
     let status = status_of(daemon);
     let mut options = [running_options(daemon, &running_argv, &status), spelled::in_force(argv, true)];
@@ -62,7 +62,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     // Without the drive, the tenants' stored settings cannot be read, so their changes are not reported.
     let has_drive = args.drive_fault().is_none() && status.missing_drive.is_none();
     let before =
-        tenants.filter(|_| has_drive).map(|file| (file, tenant_changes::stored(file, &daemon.place.store)));
+        tenants.filter(|_| has_drive).map(|file| (file, tenant_changes::stored_settings(file, &daemon.place.store)));
     // With the same `--size`, a quota that was set at run time stays.
     let [old_size, new_size] = options.each_ref().map(|all| all.iter().find(|o| o.starts_with("--size=")));
     if old_size != new_size {
@@ -94,7 +94,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     }
     underlay.commit();
     if let Some((file, before)) = before {
-        let after = tenant_changes::stored(file, &daemon.place.store);
+        let after = tenant_changes::stored_settings(file, &daemon.place.store);
         warn_of_misfits(file, &after, daemon, args.tenant.is_some())?;
         changes.extend(changes::of_tenants(file, &before, &after));
     }
@@ -120,7 +120,7 @@ fn warn_of_misfits(
 ) -> Result<()> {
     let tenants = file.tenants.iter().zip(stored);
     let mut differing =
-        tenants.filter(|(it, stored)| tenant_changes::pending(it, **stored).is_some()).peekable();
+        tenants.filter(|(it, stored)| tenant_changes::pending_settings(it, **stored).is_some()).peekable();
     let status = differing.peek().map(|_| status_of(daemon)).unwrap_or_default();
     let entries = by_name(&status);
     for (declared, stored) in differing {

@@ -13,7 +13,7 @@ use super::args::MountArgs;
 use super::logging;
 use super::underlay::Underlay;
 use crate::channels::lock_file::ProgressNote;
-use crate::channels::pipe::Ready;
+use crate::channels::pipe::ParentPipe;
 use crate::cli::shared::progress::Progress;
 use crate::error::Result;
 use crate::long_step;
@@ -27,14 +27,14 @@ pub(super) struct Reporter {
     /// Set while a stand-in serves. No progress is then written to the store's lock file, whose drive may hang.
     leaves_store_alone: AtomicBool,
     /// The pipe to the process that started this one, which passes the reports on.
-    pub(super) parent: Option<Arc<Ready>>,
+    pub(super) parent: Option<Arc<ParentPipe>>,
     keeps_stderr: bool,
     pub(super) log_file: Option<File>,
     log_path: Option<PathBuf>,
     pub(super) service: Arc<Service>,
     /// Whether this process notifies the service manager. Only a supervisor does, or a daemon in the foreground.
     is_main_process: bool,
-    shown: Mutex<Option<Progress>>,
+    progress_line: Mutex<Option<Progress>>,
     underlay: Mutex<Underlay>,
 }
 
@@ -42,7 +42,7 @@ impl Reporter {
     /// Makes the reporter, and starts this process's logging.
     pub(super) fn new(
         args: &MountArgs,
-        parent: Option<Arc<Ready>>,
+        parent: Option<Arc<ParentPipe>>,
         underlay: Underlay,
     ) -> Result<Arc<Reporter>> {
         Ok(Arc::new(Reporter {
@@ -54,8 +54,8 @@ impl Reporter {
             keeps_stderr: args.keep_stderr,
             log_file: logging::start(args)?,
             log_path: args.log_file.as_ref().and_then(|path| std::path::absolute(path).ok()),
-            service: Arc::new(Service::take()),
-            shown: Mutex::default(),
+            service: Arc::new(Service::from_environment()),
+            progress_line: Mutex::default(),
             underlay: underlay.into(),
         }))
     }
@@ -72,7 +72,7 @@ impl Reporter {
     }
 
     /// Runs `work`, and reports the progress of its long steps, also through the store's lock file.
-    pub(super) fn during<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+    pub(super) fn with_progress<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         let reporter = Arc::clone(self);
         let mut note = ProgressNote::new(&self.store);
         let listening = long_step::listen(move |phase, count| {
@@ -83,7 +83,7 @@ impl Reporter {
         });
         let done = work();
         drop(listening);
-        *self.shown.lock() = None;
+        *self.progress_line.lock() = None;
         done
     }
 }
@@ -92,7 +92,7 @@ impl Audience for Reporter {
     fn progress(&self, phase: &str, count: u64) {
         match &self.parent {
             Some(parent) => parent.progress(phase, count),
-            None => self.shown.lock().get_or_insert_with(Progress::new).update(phase, count),
+            None => self.progress_line.lock().get_or_insert_with(Progress::new).update(phase, count),
         }
         if self.is_main_process {
             self.service.progress(phase, count);
@@ -100,7 +100,7 @@ impl Audience for Reporter {
     }
 
     fn live(&self, mountpoint: &Path) -> Result<()> {
-        *self.shown.lock() = None;
+        *self.progress_line.lock() = None;
         self.underlay.lock().commit();
         if self.is_main_process {
             self.service.ready(mountpoint);

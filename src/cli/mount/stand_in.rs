@@ -38,7 +38,7 @@ pub(super) struct StandIn {
 
 /// The stand-in that the supervisor of this process keeps, if one has served since the store last did.
 pub(super) fn of_supervisor() -> Option<StandInDir> {
-    StandInDir::of(std::os::unix::process::parent_id())
+    StandInDir::of_process(std::os::unix::process::parent_id())
 }
 
 impl StandIn {

@@ -78,7 +78,7 @@ impl<'a> Start<'a> {
             reporter.leave_store_alone();
         }
         let turn = args.handed.as_ref().and(launch::flag(launch::WAITS_FOR_TURN));
-        let take = |handed| reporter.during(|| supervised::take_connection(handed, &args.mountpoint));
+        let take = |handed| reporter.with_progress(|| supervised::take_connection(handed, &args.mountpoint));
         let takeover = args.connection().filter(|_| turn.is_none()).cloned().map(take).transpose()?;
         let place = match args.connection() {
             // The supervisor has already checked and resolved both paths.
@@ -186,7 +186,7 @@ impl<'a> Start<'a> {
                 note.set(phase.split(" (").next().unwrap_or(phase), count);
             }
         };
-        reporter.during(|| {
+        reporter.with_progress(|| {
             // A store that is locked, yet mounted nowhere, is being closed by its last daemon.
             let is_in_the_way = |m: &MountEntry| self.args.handed.is_none() && !self.place.is_replaced(m);
             let store = &self.place.store;

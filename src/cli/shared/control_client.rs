@@ -60,7 +60,7 @@ impl ControlClient {
     pub(in crate::cli) fn open_with(mountpoint: &Path, limit: Duration, awaits_store: bool) -> Result<Self> {
         let mut relay = Relay::start(Task::Control, [mountpoint])?;
         relay.awaits_store = awaits_store;
-        relay.hear::<()>(limit, mountpoint)?.map_err(|e| no_mount(mountpoint, e))?;
+        relay.receive::<()>(limit, mountpoint)?.map_err(|e| explain_file_error(mountpoint, e))?;
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
     }
 
@@ -76,8 +76,8 @@ impl ControlClient {
         limit: Duration,
         advances: &mut dyn FnMut() -> bool,
     ) -> Result<Reply<T>> {
-        self.relay.say(line)?;
-        match self.relay.hear_while(limit, &self.mountpoint, advances)? {
+        self.relay.send_line(line)?;
+        match self.relay.receive_while(limit, &self.mountpoint, advances)? {
             Ok(reply) => Reply::parse(&reply).inspect(|reply| _ = tell_of_stand_in(&reply.object)),
             Err(e) if e.raw_os_error() == Some(0) => {
                 let sentence =
@@ -105,7 +105,7 @@ pub(in crate::cli) fn parses(line: &str) -> bool {
 impl<T: DeserializeOwned> Reply<T> {
     pub(in crate::cli) fn parse(line: &str) -> Result<Self> {
         match serde_json::from_str(line) {
-            Ok(object @ Value::Object(_)) => Reply::of(object),
+            Ok(object @ Value::Object(_)) => Reply::from_object(object),
             _ => Err(Error::new(
                 Kind::Corrupt,
                 format!("the daemon's reply is not a JSON object: {:?}", line.trim_end()),
@@ -113,8 +113,8 @@ impl<T: DeserializeOwned> Reply<T> {
         }
     }
 
-    fn of(object: Value) -> Result<Self> {
-        Ok(Reply { outcome: typed(&object)?, members: typed(&object)?, object })
+    fn from_object(object: Value) -> Result<Self> {
+        Ok(Reply { outcome: deserialize_reply(&object)?, members: deserialize_reply(&object)?, object })
     }
 
     /// The reply as the daemon sent it, one line.
@@ -132,13 +132,13 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 
     /// Copies the members `names` from an earlier reply, unless this reply has them.
-    pub(in crate::cli) fn with<const N: usize>(mut self, earlier: &Self, names: [&str; N]) -> Result<Self> {
+    pub(in crate::cli) fn with_members_of<const N: usize>(mut self, earlier: &Self, names: [&str; N]) -> Result<Self> {
         for name in names {
             if let (None, Some(value)) = (self.object.get(name), earlier.object.get(name)) {
                 self.object[name] = value.clone();
             }
         }
-        Reply::of(self.object)
+        Reply::from_object(self.object)
     }
 
     /// Ends the command if the reply is a refusal. It says why, and with `is_json` also prints the reply.
@@ -181,7 +181,7 @@ pub(in crate::cli) fn ask_for_stand_in(mountpoint: &Path) -> bool {
 }
 
 /// Reads the members of `T` from what a daemon has sent.
-pub(in crate::cli) fn typed<T: DeserializeOwned>(sent: &Value) -> Result<T> {
+pub(in crate::cli) fn deserialize_reply<T: DeserializeOwned>(sent: &Value) -> Result<T> {
     T::deserialize(sent)
         .map_err(|e| Error::new(Kind::Corrupt, format!("cannot read the daemon's answer: {e}")))
 }
@@ -199,21 +199,21 @@ pub(in crate::cli) fn parse_status<T: DeserializeOwned>(text: &str) -> Result<T>
 
 /// The text of a virtual file of the mount.
 pub(in crate::cli) fn read(mountpoint: &Path, file: Task) -> Result<String> {
-    ask_patiently(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
+    ask_patiently(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
 }
 
 /// Like [`read`], but gives up at the time limit even if the daemon is making progress in opening the store.
 pub(in crate::cli) fn read_in_time(mountpoint: &Path, file: Task) -> Result<String> {
-    ask(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
+    ask(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
 }
 
 /// Explains why a virtual file of the mount could not be opened or read, and what to do about it.
-fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
+fn explain_file_error(mountpoint: &Path, error: io::Error) -> Error {
     let at = mountpoint.display();
     let word = shell_word(mountpoint);
     match error.raw_os_error() {
         Some(libc::ENOENT | libc::ENOTDIR) => {
-            Error::new(Kind::NotFound, format!("{at}: {}", instead(mountpoint)))
+            Error::new(Kind::NotFound, format!("{at}: {}", describe_non_mount(mountpoint)))
         }
         Some(libc::ENOTCONN | libc::ECONNABORTED) => {
             let sentence = format!(
@@ -247,7 +247,7 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
 }
 
 /// Says what `path` is instead of a fencefs mount, such as a store, and which path the user may have meant.
-fn instead(path: &Path) -> String {
+fn describe_non_mount(path: &Path) -> String {
     let found = mountpoint::resolve(path).ok().filter(|path| path.symlink_metadata().is_ok());
     let Some(path) = found else { return "there is no such directory".to_owned() };
     let mounts = mountinfo::read().unwrap_or_default();
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn a_directory_without_a_mount_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let asked = |path: &Path| no_mount(path, io::Error::from_raw_os_error(libc::ENOENT)).to_string();
+        let asked = |path: &Path| explain_file_error(path, io::Error::from_raw_os_error(libc::ENOENT)).to_string();
         assert!(asked(dir.path()).contains("no fencefs is mounted there"));
         assert!(asked(&dir.path().join("none")).contains("no such directory"));
     }

@@ -28,9 +28,9 @@ use crate::printable::shell_word;
 /// Parses the value of `--coordinator`. Unlike clap's own errors, its errors do not repeat the value, which may hold a
 /// password that would then end up in a log.
 #[derive(Debug, Clone)]
-pub(in crate::cli) struct WordsParser;
+pub(in crate::cli) struct CoordinatorParser;
 
-impl TypedValueParser for WordsParser {
+impl TypedValueParser for CoordinatorParser {
     type Value = CoordinatorWords;
 
     fn parse_ref(
@@ -88,7 +88,7 @@ pub(in crate::cli) fn read_keeping(
         }
         // When the daemon reads the file again, it has changed its directory, so it keeps the absolute TLS paths found now.
         let tls = settings.tls.clone();
-        settings.again = file.as_deref().is_none_or(is_lasting).then(|| {
+        settings.again = file.as_deref().is_none_or(is_rereadable).then(|| {
             Again::new(move || {
                 let mut again = read_once(words.clone(), file.as_deref(), &mut None)?;
                 if let Coordinator::Etcd(settings) = &mut again {
@@ -102,14 +102,14 @@ pub(in crate::cli) fn read_keeping(
 }
 
 /// Whether the path leads to the same file later, from another process: not what a shell passes as `<(...)`.
-fn is_lasting(path: &Path) -> bool {
+fn is_rereadable(path: &Path) -> bool {
     path.is_file()
         && !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|of_process| path.starts_with(of_process))
 }
 
 /// Whether [`read`] leaves the coordinator's file, if there is one, for another reader.
 pub(in crate::cli) fn can_be_read_twice(words: &CoordinatorWords, file: Option<&Path>) -> bool {
-    file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_lasting(&path))
+    file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_rereadable(&path))
 }
 
 fn read_once(

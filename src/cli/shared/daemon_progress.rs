@@ -19,12 +19,12 @@ pub(in crate::cli) struct DaemonProgress<'a> {
     /// Set if only the work for this tenant counts.
     tenant: Option<&'a str>,
     asked_at: Instant,
-    pub(in crate::cli) shown: Progress,
+    pub(in crate::cli) progress_line: Progress,
 }
 
 impl<'a> DaemonProgress<'a> {
     pub(in crate::cli) fn new(mountpoint: &'a Path, phases: &'a [Phase], tenant: Option<&'a str>) -> Self {
-        DaemonProgress { mountpoint, phases, tenant, asked_at: Instant::now(), shown: Progress::new() }
+        DaemonProgress { mountpoint, phases, tenant, asked_at: Instant::now(), progress_line: Progress::new() }
     }
 
     /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.
@@ -41,7 +41,7 @@ impl<'a> DaemonProgress<'a> {
         let advancing = self.phases.iter().find_map(count_of);
         // Do not show the phase `Deleting`, since `remove-all` shows its own count of deleted records.
         if let Some((phase, Some(count))) = advancing.filter(|(phase, _)| *phase != Phase::Deleting) {
-            self.shown.update(phase.name(), count);
+            self.progress_line.update(phase.name(), count);
         }
         advancing.is_some()
     }

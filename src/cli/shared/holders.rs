@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
-use super::patience::asker_of;
+use super::patience::command_pid_of_relay;
 use crate::os::other_process::pids;
 
 /// The most processes or places that one message names.
 const MAX_NAMED: usize = 8;
 /// How long the inspection of one process may block, before another thread goes on with the next processes.
-const STUCK: Duration = Duration::from_millis(100);
+const STUCK_WAIT: Duration = Duration::from_millis(100);
 /// How long after its start the scan gives up on processes whose inspection blocks.
-const MOST_WAIT: Duration = Duration::from_secs(2);
+const SCAN_WAIT: Duration = Duration::from_secs(2);
 
 /// A process with something of the mount in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,12 +27,12 @@ pub(in crate::cli) struct Holder {
     pub(in crate::cli) pid: u32,
     name: String,
     /// The process is a relay whose command has exited. It may be in another mount, and ends once its daemon answers.
-    pub(in crate::cli) is_left_behind: bool,
+    pub(in crate::cli) is_abandoned_relay: bool,
 }
 
 /// The processes that use something on `device`, sorted by pid. Other users' processes may be missed. So is a process that
 /// is stuck in exec on a filesystem that does not answer, since reading its files in /proc blocks.
-pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
+pub(in crate::cli) fn of_device(device: (u32, u32)) -> Vec<Holder> {
     let pids: Arc<[u32]> = pids().collect();
     let next = Arc::new(AtomicUsize::new(0));
     let (tell, told) = channel();
@@ -42,7 +42,7 @@ pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
         let tell = tell.clone();
         std::thread::spawn(move || {
             while let Some(pid) = pids.get(next.fetch_add(1, Ordering::Relaxed)) {
-                if tell.send(look_at(*pid, device)).is_err() {
+                if tell.send(holder_of(*pid, device)).is_err() {
                     return;
                 }
             }
@@ -51,9 +51,9 @@ pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
     begin();
     let mut holders = Vec::new();
     let mut seen = 0;
-    let until = Instant::now() + MOST_WAIT;
+    let until = Instant::now() + SCAN_WAIT;
     while seen < pids.len() {
-        match told.recv_timeout(STUCK) {
+        match told.recv_timeout(STUCK_WAIT) {
             Ok(found) => {
                 holders.extend(found);
                 seen += 1;
@@ -81,14 +81,14 @@ pub(in crate::cli) fn abridged(names: impl ExactSizeIterator<Item = String>) -> 
 }
 
 /// Returns the process as a holder, if it uses `device`. For a relay, it returns the fencefs command that started it.
-fn look_at(pid: u32, device: (u32, u32)) -> Option<Holder> {
+fn holder_of(pid: u32, device: (u32, u32)) -> Option<Holder> {
     let process = PathBuf::from(format!("/proc/{pid}"));
-    let asker = asker_of(&fs::read(process.join("cmdline")).unwrap_or_default());
-    let is_left_behind = asker.is_some() && asker != crate::os::process::parent(pid);
+    let asker = command_pid_of_relay(&fs::read(process.join("cmdline")).unwrap_or_default());
+    let is_abandoned_relay = asker.is_some() && asker != crate::os::process::parent(pid);
     // Count every abandoned relay: one that is stuck in an open keeps the mount busy, but shows no descriptor yet.
-    (is_left_behind || holds(&process, device)).then(|| {
-        let pid = asker.filter(|_| !is_left_behind).unwrap_or(pid);
-        Holder { pid, name: name(pid), is_left_behind }
+    (is_abandoned_relay || holds(&process, device)).then(|| {
+        let pid = asker.filter(|_| !is_abandoned_relay).unwrap_or(pid);
+        Holder { pid, name: name(pid), is_abandoned_relay }
     })
 }
 
@@ -130,14 +130,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = fs::File::create(dir.path().join("f")).unwrap();
         let stat = rustix::fs::statx(&file, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE).unwrap();
-        let held = of((stat.stx_dev_major, stat.stx_dev_minor));
+        let held = of_device((stat.stx_dev_major, stat.stx_dev_minor));
         assert!(held.iter().any(|h| h.pid == std::process::id()), "{held:?}");
-        assert!(of((0xfff, 0xfffff)).iter().all(|h| h.is_left_behind));
+        assert!(of_device((0xfff, 0xfffff)).iter().all(|h| h.is_abandoned_relay));
     }
 
     #[test]
     fn a_message_names_some() {
-        let holder = |pid| Holder { pid, name: "sh".into(), is_left_behind: false };
+        let holder = |pid| Holder { pid, name: "sh".into(), is_abandoned_relay: false };
         assert_eq!(describe(&[holder(1), holder(2)]), "pid 1 (sh), 2 (sh)");
         let many: Vec<Holder> = (0..10).map(holder).collect();
         assert!(describe(&many).ends_with("7 (sh) and 2 more"));

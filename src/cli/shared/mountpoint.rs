@@ -180,7 +180,7 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
         return Ok(false);
     }
     match ask::<()>(Task::Look, mountpoint, ANSWER_WAIT) {
-        Err(e) if e.kind() == Kind::NoAnswer && end_abandoned(mountpoint)? => Ok(true),
+        Err(e) if e.kind() == Kind::NoAnswer && abort_if_abandoned(mountpoint)? => Ok(true),
         answer => {
             Ok(answer?.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))))
         }
@@ -189,7 +189,7 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
 
 /// Aborts the connection of an unanswering mount if its store is not locked, and returns whether it did. The kernel keeps
 /// such a connection alive if the daemon and its guard were both killed while programs waited for the mount.
-fn end_abandoned(mountpoint: &Path) -> Result<bool> {
+fn abort_if_abandoned(mountpoint: &Path) -> Result<bool> {
     let Some(mount) = mountinfo::fencefs_at(mountpoint)? else { return Ok(false) };
     if is_free(&mount.source)? != Some(true) {
         return Ok(false);

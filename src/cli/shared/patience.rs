@@ -71,7 +71,7 @@ pub(in crate::cli) struct Relay {
     process: Child,
     words: Receiver<String>,
     /// An answer did not come in time. It may still come, and would then be mistaken for the answer to the next request.
-    is_behind: bool,
+    has_overdue_answer: bool,
     /// Whether progress in the store's start or stop renews a time limit.
     pub(super) awaits_store: bool,
 }
@@ -82,7 +82,7 @@ struct StoreWork {
     relay: Option<Relay>,
     /// The phase and the count, if the work has been seen to advance and has not ended.
     last: Option<(String, u64)>,
-    shown: Option<Progress>,
+    progress_line: Option<Progress>,
 }
 
 impl StoreWork {
@@ -92,7 +92,7 @@ impl StoreWork {
             self.relay = Relay::start(Task::Progress, [place]).ok();
         }
         let Some(relay) = &mut self.relay else { return false };
-        let Some(word) = relay.say("").ok().and_then(|()| relay.words.try_iter().last()) else {
+        let Some(word) = relay.send_line("").ok().and_then(|()| relay.words.try_iter().last()) else {
             return false;
         };
         self.last = word.strip_prefix("reply ").and_then(|note| serde_json::from_str(note).ok());
@@ -102,7 +102,7 @@ impl StoreWork {
     fn show(&mut self) {
         if let Some((phase, count)) = &self.last {
             let work = format!("waiting for {LONG_WORK}; {phase}");
-            self.shown.get_or_insert_with(Progress::new).update(&work, *count);
+            self.progress_line.get_or_insert_with(Progress::new).update(&work, *count);
         }
     }
 
@@ -128,7 +128,7 @@ impl Drop for Relay {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let until = Instant::now() + END_WAIT;
-        while !self.is_behind && matches!(self.process.try_wait(), Ok(None)) && Instant::now() < until {
+        while !self.has_overdue_answer && matches!(self.process.try_wait(), Ok(None)) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -154,17 +154,17 @@ impl Relay {
         let said = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let listen = move || said.lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line));
         std::thread::Builder::new().spawn(listen).map_err(failed)?;
-        Ok(Relay { process, words, is_behind: false, awaits_store: true })
+        Ok(Relay { process, words, has_overdue_answer: false, awaits_store: true })
     }
 
     /// Whether the relay still waits for the daemon's answer to an earlier request.
-    pub(in crate::cli) fn is_behind(&self) -> bool {
-        self.is_behind
+    pub(in crate::cli) fn has_overdue_answer(&self) -> bool {
+        self.has_overdue_answer
     }
 
     /// Writes a line to the relay's stdin, such as a command for the control file.
-    pub(in crate::cli) fn say(&mut self, line: &str) -> Result<()> {
-        if self.is_behind {
+    pub(in crate::cli) fn send_line(&mut self, line: &str) -> Result<()> {
+        if self.has_overdue_answer {
             return Err(Error::new(Kind::NoAnswer, "the daemon has not answered an earlier request"));
         }
         let relay = self.process.stdin.as_mut().expect("stdin is piped");
@@ -175,13 +175,13 @@ impl Relay {
     ///
     /// # Errors
     /// [`Kind::NoAnswer`] after `limit`.
-    pub(in crate::cli) fn hear<T: DeserializeOwned>(&mut self, limit: Duration, place: &Path) -> Answer<T> {
-        let said = self.hear_while(limit, place, &mut || false)?;
+    pub(in crate::cli) fn receive<T: DeserializeOwned>(&mut self, limit: Duration, place: &Path) -> Answer<T> {
+        let said = self.receive_while(limit, place, &mut || false)?;
         Ok(said.and_then(|said| Ok(serde_json::from_str(&said)?)))
     }
 
-    /// Like [`Relay::hear`], but the reply stays text, and the limit begins again whenever `advances` returns true.
-    pub(in crate::cli) fn hear_while(
+    /// Like [`Relay::receive`], but the reply stays text, and the limit begins again whenever `advances` returns true.
+    pub(in crate::cli) fn receive_while(
         &mut self,
         limit: Duration,
         place: &Path,
@@ -195,7 +195,7 @@ impl Relay {
                 Ok(word) => break word,
                 Err(RecvTimeoutError::Disconnected) => break "failed 0".to_owned(),
                 Err(RecvTimeoutError::Timeout) if left.is_zero() => {
-                    self.is_behind = true;
+                    self.has_overdue_answer = true;
                     return Err(work.unfinished(limit, place).unwrap_or_else(|| no_answer(limit, place)));
                 }
                 Err(RecvTimeoutError::Timeout) if work.advances(place) && self.awaits_store => {
@@ -221,7 +221,7 @@ impl Relay {
 pub(in crate::cli) fn ask<T: DeserializeOwned>(task: Task, place: &Path, limit: Duration) -> Answer<T> {
     let mut relay = Relay::start(task, [place])?;
     relay.awaits_store = false;
-    relay.hear(limit, place)
+    relay.receive(limit, place)
 }
 
 /// Like [`ask`], but waits for as long as the store's start or stop advances.
@@ -230,11 +230,11 @@ pub(in crate::cli) fn ask_patiently<T: DeserializeOwned>(
     place: &Path,
     limit: Duration,
 ) -> Answer<T> {
-    Relay::start(task, [place])?.hear(limit, place)
+    Relay::start(task, [place])?.receive(limit, place)
 }
 
 /// If `cmdline` is a relay's, returns the pid of the command that started it. That command may have exited since.
-pub(super) fn asker_of(cmdline: &[u8]) -> Option<u32> {
+pub(super) fn command_pid_of_relay(cmdline: &[u8]) -> Option<u32> {
     let pid = cmdline.strip_prefix(b"fencefs\0relay\0")?.split(|b| *b == 0).next()?;
     std::str::from_utf8(pid).ok()?.parse().ok()
 }
@@ -258,9 +258,9 @@ mod tests {
 
     #[test]
     fn a_relay_names_its_command() {
-        assert_eq!(asker_of(b"fencefs\0relay\x00812\0status\0--\0/m\0"), Some(812));
-        assert_eq!(asker_of(b"fencefs\0status\0/m\0"), None);
-        assert_eq!(asker_of(b""), None);
+        assert_eq!(command_pid_of_relay(b"fencefs\0relay\x00812\0status\0--\0/m\0"), Some(812));
+        assert_eq!(command_pid_of_relay(b"fencefs\0status\0/m\0"), None);
+        assert_eq!(command_pid_of_relay(b""), None);
     }
 
     #[test]

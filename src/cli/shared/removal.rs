@@ -13,7 +13,7 @@ use crate::os::mountinfo;
 use crate::printable::{one_line, shell_word};
 
 /// The most stores that are listed by name for one request. Any further ones are only counted.
-pub(in crate::cli) const NAMED: usize = 8;
+pub(in crate::cli) const MAX_NAMED_STORES: usize = 8;
 
 /// A line of `.fencefs/requests`, or a reply about a request.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -67,15 +67,15 @@ impl RemovalRequest {
     /// What the removal has left in quarantines, a line for each store.
     pub(in crate::cli) fn leftovers(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for Quarantined { host, files, path } in self.quarantined.iter().take(NAMED) {
+        for Quarantined { host, files, path } in self.quarantined.iter().take(MAX_NAMED_STORES) {
             let host = host.as_ref().map_or(String::new(), |host| format!(" on host {host}"));
             lines.push(one_line(&format!(
                 "left in the quarantine{host}: {} that may hold values; check and delete {path} in the store",
                 counted(*files, "file")
             )));
         }
-        if self.quarantined.len() > NAMED {
-            lines.push(format!("and on {} more hosts, which --json lists", self.quarantined.len() - NAMED));
+        if self.quarantined.len() > MAX_NAMED_STORES {
+            lines.push(format!("and on {} more hosts, which --json lists", self.quarantined.len() - MAX_NAMED_STORES));
         }
         lines
     }
@@ -84,18 +84,18 @@ impl RemovalRequest {
     pub(in crate::cli) fn awaited(&self, now_ms: u64) -> Vec<String> {
         let stores = self.awaited_in_fleet();
         let mut lines = Vec::new();
-        for store in stores.iter().take(NAMED) {
+        for store in stores.iter().take(MAX_NAMED_STORES) {
             lines.push(format!("waits for {}", store.described(now_ms)));
         }
-        if stores.len() > NAMED {
-            lines.push(format!("and for {} more", stores.len() - NAMED));
+        if stores.len() > MAX_NAMED_STORES {
+            lines.push(format!("and for {} more", stores.len() - MAX_NAMED_STORES));
         }
         lines
     }
 
     /// Advice for each absent store that [`Self::awaited`] names. `root` is lazy, since finding it asks the mount.
     pub(in crate::cli) fn cures(&self, root: &LazyCell<String, impl FnOnce() -> String>) -> Vec<String> {
-        let named = self.awaited_in_fleet().into_iter().take(NAMED);
+        let named = self.awaited_in_fleet().into_iter().take(MAX_NAMED_STORES);
         named.filter(|store| store.is_absent()).map(|store| store.cure(root)).collect()
     }
 

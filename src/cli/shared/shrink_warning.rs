@@ -17,14 +17,14 @@ use crate::format::layout;
 use crate::os::Dir;
 
 /// How long a person at a terminal has to press Ctrl-C.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(5);
+const CANCEL_WAIT: Duration = Duration::from_secs(5);
 
 /// Warns if a quota would evict more than half of what is used, and on a terminal waits.
 pub(in crate::cli) fn warn(used_bytes: u64, quota_bytes: u64) {
-    let Some(warning) = loss(used_bytes, quota_bytes) else { return };
+    let Some(warning) = eviction_warning(used_bytes, quota_bytes) else { return };
     if std::io::stderr().is_terminal() {
-        complain(&format!("{warning}, in {} seconds (press Ctrl-C to cancel)", SECOND_THOUGHTS.as_secs()));
-        std::thread::sleep(SECOND_THOUGHTS);
+        complain(&format!("{warning}, in {} seconds (press Ctrl-C to cancel)", CANCEL_WAIT.as_secs()));
+        std::thread::sleep(CANCEL_WAIT);
     } else {
         complain(&warning);
     }
@@ -48,7 +48,7 @@ fn bytes_at_last_stop(store: &Path) -> Option<u64> {
 }
 
 /// A sentence on how much a quota would evict, if that is more than half of the used bytes.
-fn loss(used_bytes: u64, quota_bytes: u64) -> Option<String> {
+fn eviction_warning(used_bytes: u64, quota_bytes: u64) -> Option<String> {
     let lost = used_bytes.saturating_sub(quota_bytes);
     let [quota, evicted, used] = [quota_bytes, lost, used_bytes].map(format_size);
     (lost > used_bytes / 2).then(|| format!("a quota of {quota} evicts {evicted} of {used}"))
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_quota_says_what_it_deletes_if_that_is_most() {
-        assert_eq!(loss(100 << 30, 10 << 30).unwrap(), "a quota of 10 GiB evicts 90 GiB of 100 GiB");
-        assert!(loss(100 << 30, 50 << 30).is_none() && loss(0, 1).is_none() && loss(1, 2).is_none());
+        assert_eq!(eviction_warning(100 << 30, 10 << 30).unwrap(), "a quota of 10 GiB evicts 90 GiB of 100 GiB");
+        assert!(eviction_warning(100 << 30, 50 << 30).is_none() && eviction_warning(0, 1).is_none() && eviction_warning(1, 2).is_none());
     }
 }

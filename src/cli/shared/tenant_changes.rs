@@ -6,12 +6,12 @@ use crate::config::{Declaration, TenantsFile, format_size};
 use crate::store::tenants::declared::TenantSettings;
 
 /// The stored settings of each tenant of the file, in its order. A tenant that does not exist has `None`.
-pub(in crate::cli) fn stored(file: &TenantsFile, store: &Path) -> Vec<Option<TenantSettings>> {
+pub(in crate::cli) fn stored_settings(file: &TenantsFile, store: &Path) -> Vec<Option<TenantSettings>> {
     file.tenants.iter().map(|declared| TenantSettings::stored(store, &declared.tenant).ok()).collect()
 }
 
 /// The settings that applying a declaration would give a tenant, if they differ from the `stored` ones.
-pub(in crate::cli) fn pending(
+pub(in crate::cli) fn pending_settings(
     declared: &Declaration,
     stored: Option<TenantSettings>,
 ) -> Option<TenantSettings> {
@@ -20,7 +20,7 @@ pub(in crate::cli) fn pending(
 
 /// Names each setting that differs, as in `quota from 1 GiB to 2 GiB`. Without `old` settings, it names those that are not the default.
 pub(in crate::cli) fn differences(old: Option<TenantSettings>, new: TenantSettings) -> Vec<String> {
-    let pairs = shown(old.unwrap_or_default()).into_iter().zip(shown(new));
+    let pairs = named_settings(old.unwrap_or_default()).into_iter().zip(named_settings(new));
     let difference = |((name, from), (_, to))| match old {
         Some(_) => format!("{name} from {from} to {to}"),
         None => format!("{name} {to}"),
@@ -29,7 +29,7 @@ pub(in crate::cli) fn differences(old: Option<TenantSettings>, new: TenantSettin
 }
 
 /// A tenant's settings under their names in the file.
-fn shown(settings: TenantSettings) -> [(&'static str, String); 7] {
+fn named_settings(settings: TenantSettings) -> [(&'static str, String); 7] {
     let TenantSettings { uid, gid, mode, limits, keeps_directories } = settings;
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());
     [

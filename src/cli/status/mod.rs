@@ -18,7 +18,7 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::shared::control_client::{self, ControlClient, parse_status, typed};
+use super::shared::control_client::{self, ControlClient, parse_status, deserialize_reply};
 use super::shared::daemon_progress::DaemonProgress;
 use super::shared::patience::{ANSWER_WAIT, Task};
 use super::shared::removal::{Applied, Storage};
@@ -92,21 +92,21 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
     if args.sizing {
         let status = control_client::status(&args.mountpoint)?;
         control_client::tell_of_stand_in(&status);
-        return Ok(print(sizing::shown(&status, args.json)?)?);
+        return Ok(print(sizing::render(&status, args.json)?)?);
     }
     if args.watch && !args.json && watch::is_possible() {
         return Ok(watch::run(&args.mountpoint)?);
     }
     loop {
         let mut object: Value = control_client::status(&args.mountpoint)?;
-        let Status { coordinator, state, .. } = typed(&object)?;
+        let Status { coordinator, state, .. } = deserialize_reply(&object)?;
         if coordinator.is_some_and(|name| name != "local") {
             match fleet(args) {
                 Ok(storages) => list_fleet(&mut object, storages)?,
                 Err(e) => object["fleet_error"] = e.to_string().into(),
             }
         }
-        print(if args.json { format!("{object}\n") } else { human(&typed(&object)?, now_ms()) })?;
+        print(if args.json { format!("{object}\n") } else { human_readable(&deserialize_reply(&object)?, now_ms()) })?;
         if !args.watch {
             let has_failed = state.as_deref() == Some(DISK_FAILED);
             return if has_failed { Err(Stop::Status(DISK_FAILED_STATUS)) } else { Ok(()) };
@@ -122,13 +122,13 @@ fn check(args: &StatusArgs) -> Result<(), Stop> {
     let reply = control.ask_while::<Checked>("check", CHECK_WAIT, &mut || progress.advances())?;
     drop(progress);
     reply.stop_if_refused("cannot check the store", args.json)?;
-    let (said, sound) = told(&reply)?;
+    let (said, sound) = describe_check(&reply)?;
     print(if args.json { reply.json_line() } else { said })?;
     if sound { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
 /// Formats the result of a check for people. The flag is true if the check found no fault.
-fn told(checked: &Checked) -> Result<(String, bool)> {
+fn describe_check(checked: &Checked) -> Result<(String, bool)> {
     let faults = checked.faults.as_ref().ok_or_else(|| {
         Error::new(Kind::Corrupt, "the daemon's reply to `check` lacks the member `faults`")
     })?;
@@ -142,7 +142,7 @@ fn told(checked: &Checked) -> Result<(String, bool)> {
 
 /// Adds the fleet's stores to the status, and counts the present and absent ones anew, since the daemon's counts are older.
 fn list_fleet(status: &mut Value, storages: Value) -> Result<()> {
-    if let Some(storages) = typed::<Option<Vec<Storage>>>(&storages)? {
+    if let Some(storages) = deserialize_reply::<Option<Vec<Storage>>>(&storages)? {
         for (name, state) in [("storages_present", "present"), ("storages_absent", "absent")] {
             status[name] = storages.iter().filter(|storage| storage.state == state).count().into();
         }
@@ -161,7 +161,7 @@ fn fleet(args: &StatusArgs) -> Result<Value> {
 }
 
 /// Formats the status for people. Members that the daemon did not send are left out.
-fn human(Listing { status, fleet, fleet_error }: &Listing, now_ms: u64) -> String {
+fn human_readable(Listing { status, fleet, fleet_error }: &Listing, now_ms: u64) -> String {
     let mut tables = vec![columns(&summary(status, now_ms), 0..0)];
     tables.extend((!status.tenants.is_empty()).then(|| tenant_table(&status.tenants)));
     tables.extend(status.has_traffic().then(|| traffic_table(status)));

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cli::shared::control_client::typed;
+use crate::cli::shared::control_client::deserialize_reply;
 use crate::config::format_size;
 use crate::control::status::Status;
 use crate::error::{Error, Kind, Result};
@@ -15,8 +15,8 @@ const NOT_FILLED: &str =
     "* A cache of this size would have evicted none of these keys yet, so the figure may still rise.\n";
 
 /// The member `sizing` of a status, as JSON or as a table.
-pub(super) fn shown(object: &Value, as_json: bool) -> Result<String> {
-    let Status { sizing: Some(sizing), tenants, .. } = typed(object)? else {
+pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
+    let Status { sizing: Some(sizing), tenants, .. } = deserialize_reply(object)? else {
         let sentence = "the daemon of this mount is too old to estimate sizes; upgrade it";
         return Err(Error::new(Kind::Invalid, sentence));
     };
@@ -61,8 +61,8 @@ mod tests {
                      (all)         1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      busy          1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      default  too little traffic to tell\n";
-        assert_eq!(shown(&status, false).unwrap(), [table, LEGEND, NOT_FILLED].concat());
-        assert_eq!(shown(&status, true).unwrap(), format!("{sizing}\n"));
-        assert!(shown(&json!({}), false).unwrap_err().to_string().contains("too old"));
+        assert_eq!(render(&status, false).unwrap(), [table, LEGEND, NOT_FILLED].concat());
+        assert_eq!(render(&status, true).unwrap(), format!("{sizing}\n"));
+        assert!(render(&json!({}), false).unwrap_err().to_string().contains("too old"));
     }
 }

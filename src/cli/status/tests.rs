@@ -32,14 +32,14 @@ TENANT       STATE     EPOCH  KEYS   USED  QUOTA
 default      ready         0    12  1 GiB      -
 a-long-name  removing      7     0    0 B  1 KiB  never evicts
 ";
-    assert_eq!(human(&parse_status(text).unwrap(), 0), expected);
+    assert_eq!(human_readable(&parse_status(text).unwrap(), 0), expected);
 }
 
 #[test]
 fn the_share_served_leaves_out_the_misses() {
     let text = r#"{"hits":30,"misses":72,"tenants":[{"name":"a","hits":30,"read_bytes":0},{"name":"idle"}],
         "served":{"hits":30,"puts":10,"tenants":{"a":{"hits":30,"puts":2},"idle":{"hits":0,"puts":0}}}}"#;
-    let shown = human(&parse_status(text).unwrap(), 0);
+    let shown = human_readable(&parse_status(text).unwrap(), 0);
     let head = "hits    30 of 40 (75 %) served, 10 puts\nmisses  72 look-ups of missing names\n";
     assert!(shown.starts_with(head), "{shown}");
     let last_cells: Vec<_> =
@@ -49,12 +49,12 @@ fn the_share_served_leaves_out_the_misses() {
 
 #[test]
 fn a_check_says_what_is_wrong_and_what_to_do() {
-    let told = |text: &str| told(&serde_json::from_str(text).unwrap());
-    let sound = told(r#"{"ok":true,"keys":3,"faults":[]}"#).unwrap();
+    let describe_check = |text: &str| describe_check(&serde_json::from_str(text).unwrap());
+    let sound = describe_check(r#"{"ok":true,"keys":3,"faults":[]}"#).unwrap();
     assert_eq!(sound, ("3 keys checked: the accounting is correct\n".to_owned(), true));
-    let (said, sound) = told(r#"{"ok":true,"keys":3,"faults":["a is 1, not 2","b"]}"#).unwrap();
+    let (said, sound) = describe_check(r#"{"ok":true,"keys":3,"faults":["a is 1, not 2","b"]}"#).unwrap();
     assert!(said.starts_with("a is 1, not 2\nb\n") && said.contains("mount again") && !sound, "{said}");
-    assert_refused(told(r#"{"ok":true}"#), "lacks the member `faults`");
+    assert_refused(describe_check(r#"{"ok":true}"#), "lacks the member `faults`");
 }
 
 #[test]
@@ -67,9 +67,9 @@ STORAGE  HOST  CONTACT                       APPLIED
 one      h     present                       global 7, a 9
 other    h2    absent, last contact 5 s ago  global 0
 ";
-    assert_eq!(human(&parse_status(text).unwrap(), 10_000), expected);
+    assert_eq!(human_readable(&parse_status(text).unwrap(), 10_000), expected);
     let without = parse_status(r#"{"fleet_error":"no etcd answers"}"#).unwrap();
-    assert!(human(&without, 0).contains("cannot be shown: no etcd answers"));
+    assert!(human_readable(&without, 0).contains("cannot be shown: no etcd answers"));
 }
 
 #[test]
@@ -82,10 +82,10 @@ coordinator     etcd://h:1/p
 coordinator is  full, for 5 s: no space
 fleet           2 present, 1 absent: removals wait for them
 ";
-    assert_eq!(human(&parse_status(text).unwrap(), 10_000), expected);
+    assert_eq!(human_readable(&parse_status(text).unwrap(), 10_000), expected);
     let well =
         r#"{"coordinator_state":"ready","coordinator_error":null,"storages_present":2,"storages_absent":0}"#;
-    assert_eq!(human(&parse_status(well).unwrap(), 0), "fleet  2 present\n");
+    assert_eq!(human_readable(&parse_status(well).unwrap(), 0), "fleet  2 present\n");
 }
 
 #[test]
@@ -96,12 +96,12 @@ fn the_fleet_is_counted_as_it_is_listed() {
         parse_status(r#"[{"state":"present"},{"state":"absent"},{"state":"retired"}]"#).unwrap(),
     )
     .unwrap();
-    assert!(human(&typed(&status).unwrap(), 0).starts_with("fleet  1 present, 1 absent"), "{status}");
+    assert!(human_readable(&deserialize_reply(&status).unwrap(), 0).starts_with("fleet  1 present, 1 absent"), "{status}");
 }
 
 #[test]
 fn what_is_missing_is_left_out() {
-    let shown = |text: &str| human(&parse_status(text).unwrap(), 0);
+    let shown = |text: &str| human_readable(&parse_status(text).unwrap(), 0);
     assert_eq!(shown("{}"), "");
     assert_eq!(shown(r#"{"state":"failed","last_error":"a\nb"}"#), "state       failed\nlast error  a; b\n");
     assert_eq!(shown(r#"{"used_bytes":1,"quota_bytes":0}"#), "used  1 B\n");

@@ -84,7 +84,7 @@ pub(super) fn is_possible() -> bool {
 pub(super) fn run(mountpoint: &Path) -> Result<()> {
     let mut signals = signals::catch(&[Signal::WINCH])?;
     let (sender, receiver) = channel();
-    let _keys = Keys::listen(sender.clone());
+    let _keys = SavedTerminalMode::listen(sender.clone());
     let listen = move || signals.forever().try_for_each(|signal| sender.send(signal));
     let spawned = std::thread::Builder::new().spawn(listen);
     drop(spawned.map_err(|e| Error::os("cannot start a thread", e))?);
@@ -118,15 +118,15 @@ fn refresh(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Re
 }
 
 /// The terminal's original settings, saved while it is in unbuffered mode for single keys. They are restored on drop.
-struct Keys(Termios);
+struct SavedTerminalMode(Termios);
 
-impl Keys {
+impl SavedTerminalMode {
     /// Reports `q` as SIGINT. `None` where stdin is not a terminal that this process may read.
-    fn listen(tell: Sender<i32>) -> Option<Keys> {
+    fn listen(tell: Sender<i32>) -> Option<SavedTerminalMode> {
         if termios::tcgetpgrp(stdin()).ok()? != rustix::process::getpgrp() {
             return None;
         }
-        let keys = Keys(termios::tcgetattr(stdin()).ok()?);
+        let keys = SavedTerminalMode(termios::tcgetattr(stdin()).ok()?);
         let mut unbuffered = keys.0.clone();
         unbuffered.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
         termios::tcsetattr(stdin(), OptionalActions::Now, &unbuffered).ok()?;
@@ -138,7 +138,7 @@ impl Keys {
     }
 }
 
-impl Drop for Keys {
+impl Drop for SavedTerminalMode {
     fn drop(&mut self) {
         if let Err(e) = termios::tcsetattr(stdin(), OptionalActions::Now, &self.0) {
             log::debug!("cannot restore the terminal: {e}");
@@ -243,7 +243,7 @@ impl Layout {
 
 /// The number of columns that a text takes, not counting its colour codes.
 fn width(text: &str) -> usize {
-    text.chars().count() - cut(text, 0).len()
+    text.chars().count() - cut_to_columns(text, 0).len()
 }
 
 /// Renders the lines of one frame, cut to the terminal's columns and rows.
@@ -264,7 +264,7 @@ fn frame(
     lines.push(String::new());
     let used = status.used_bytes.unwrap_or(0);
     let quota = status.quota_bytes;
-    let holds = format!("{}, {}", of(used, quota), counted(status.keys.unwrap_or(0), "key"));
+    let holds = format!("{}, {}", usage_text(used, quota), counted(status.keys.unwrap_or(0), "key"));
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (ratio, served) = hit_ratio(status, rates);
     lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
@@ -292,7 +292,7 @@ fn frame(
     lines.extend(tenants(status, rows.saturating_sub(lines.len() + 1), layout));
     lines.truncate(rows.saturating_sub(1));
     lines.push(style.paint(90, "Ctrl-C ends this"));
-    lines.iter().map(|line| cut(line, columns)).collect()
+    lines.iter().map(|line| cut_to_columns(line, columns)).collect()
 }
 
 /// The hit ratio since the last reading, or since the mount if nothing was used meanwhile, and the text beside its bar.
@@ -322,7 +322,7 @@ fn tenants(status: &Status, rows: usize, layout: Layout) -> Vec<String> {
             "ready" => String::new(),
             state => format!("  {}", layout.style.paint(31, state)),
         };
-        let of = t.quota_bytes.map_or_else(|| format_size(t.bytes), |own| of(t.bytes, own));
+        let of = t.quota_bytes.map_or_else(|| format_size(t.bytes), |own| usage_text(t.bytes, own));
         let served = served_percent(status, &t.name).map_or(String::new(), |it| format!(", {it} served"));
         let text = format!("{of}, {}{served}{state}", counted(t.keys, "key"));
         layout.row(&one_line(&t.name), Some((share(t.bytes, quota), false)), &text)
@@ -344,12 +344,12 @@ fn share(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
 }
 
-fn of(used: u64, quota: u64) -> String {
+fn usage_text(used: u64, quota: u64) -> String {
     format!("{:.0} % ({} of {})", share(used, quota) * 100.0, format_size(used), format_size(quota))
 }
 
 /// Cuts a line to `columns` visible characters. All colour codes are kept, so that no colour stays switched on.
-fn cut(line: &str, columns: usize) -> String {
+fn cut_to_columns(line: &str, columns: usize) -> String {
     let mut out = String::new();
     let mut left = columns;
     let mut painting = false;
@@ -371,12 +371,12 @@ fn cut(line: &str, columns: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::shared::control_client::typed;
+    use crate::cli::shared::control_client::deserialize_reply;
 
     const PLAIN: Style = Style { colours: false, bar: ('#', '.') };
 
     fn status() -> Status {
-        typed(&serde_json::json!({"version": "1", "state": "ready", "passthrough": true, "evict": "lru", "quota_bytes": 4096,
+        deserialize_reply(&serde_json::json!({"version": "1", "state": "ready", "passthrough": true, "evict": "lru", "quota_bytes": 4096,
             "used_bytes": 1024, "keys": 3, "hits": 30, "misses": 10, "evicted_keys": 5, "staged_bytes": 0,
             "pinned_bytes": 0, "pending_requests": 1, "generation": 7, "last_error": null, "tenants": [
                 {"name": "a", "state": "ready", "keys": 1, "bytes": 256, "quota_bytes": null},
@@ -419,7 +419,7 @@ mod tests {
     fn traffic_is_that_of_all_tenants() {
         let [before, now] = [1024, 3072].map(|bytes| {
             let tenant = serde_json::json!({"read_bytes": 3 * bytes, "written_bytes": bytes});
-            typed::<Status>(&serde_json::json!({"tenants": [tenant, tenant]})).unwrap()
+            deserialize_reply::<Status>(&serde_json::json!({"tenants": [tenant, tenant]})).unwrap()
         });
         let lines = frame("/m", &now, Rates::between(&before, &now, 4.0), (91, 24), PLAIN);
         assert_eq!(lines[4], "traffic    3 KiB/s read, 1 KiB/s written");
@@ -429,7 +429,7 @@ mod tests {
     fn the_hit_ratio_is_of_hits_and_puts() {
         let with_puts = |puts: u64| {
             let served = serde_json::json!({"puts": puts, "tenants": {"a": {"hits": 1, "puts": 3}}});
-            Status { served: typed(&served).unwrap(), ..status() }
+            Status { served: deserialize_reply(&served).unwrap(), ..status() }
         };
         let before = with_puts(30);
         let lines = frame("/m", &before, Rates::default(), (91, 24), PLAIN);

@@ -54,7 +54,7 @@ const IGNORED: [&str; 4] = [
 ];
 
 /// Options of other FUSE filesystems that mean nothing here, as lists of words, each with what to do instead.
-const OF_OTHERS: [(&str, &str); 13] = [
+const FOREIGN_OPTIONS: [(&str, &str); 13] = [
     ("debug", "log-level=debug logs every request"),
     ("allow_root", "use allow_other; file permissions still apply"),
     ("umask", "use file-mode and dir-mode"),
@@ -74,7 +74,7 @@ const CACHES: &str = "fencefs manages the kernel's caches itself";
 const SIZES: &str = "the daemon chooses it";
 
 /// The values of every `-o` on a command line, in order.
-pub(in crate::cli) fn given(mount: &ArgMatches) -> Vec<String> {
+pub(in crate::cli) fn option_lists(mount: &ArgMatches) -> Vec<String> {
     mount.get_many::<String>("options").into_iter().flatten().cloned().collect()
 }
 
@@ -110,7 +110,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
             let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
             expanded.long_options.push(typed.into());
         } else if !skips_unknown && !IGNORED.into_iter().any(is_in) && !name.starts_with("x-") {
-            let sentence = match OF_OTHERS.iter().find(|(others, _)| is_in(others)) {
+            let sentence = match FOREIGN_OPTIONS.iter().find(|(others, _)| is_in(others)) {
                 Some((_, instead)) => format!("leave {name} out of -o: {instead}"),
                 None => format!(
                     "unknown option {name:?} in -o (fencefs mount --help lists them; a comma within a value is written \\, there)"
@@ -123,7 +123,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
 }
 
 /// Options that `fencefs mount` lacks but users tend to try, each with what to use instead.
-const EXPECTED: [(&str, &str); 7] = [
+const COMMON_GUESSES: [(&str, &str); 7] = [
     ("--daemon", "fencefs mount goes to the background by default"),
     ("--quota", STORE_QUOTA),
     ("--cache-size", STORE_QUOTA),
@@ -147,7 +147,7 @@ const STORE_QUOTA: &str = "use --size for the store's quota, and `fencefs quota`
 /// Replaces clap's guess at an unknown option of `mount` where the user's intent is known.
 pub(in crate::cli) fn advise(root: &mut clap::Command, error: clap::Error) -> clap::Error {
     let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
-    match EXPECTED.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name)) {
+    match COMMON_GUESSES.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name)) {
         Some((name, instead)) => usage(root, &format!("there is no option {name}: {instead}")),
         None => error,
     }
@@ -163,7 +163,7 @@ pub(in crate::cli) fn usage(root: &mut clap::Command, message: &str) -> clap::Er
 fn takes_value(root: &clap::Command, long: &str) -> Option<bool> {
     let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
     let arg = mount.get_arguments().find(|arg| arg.get_long() == Some(long))?;
-    (table::of(long).reach != Reach::Typed).then(|| arg.get_action().takes_values())
+    (table::of_long_option(long).reach != Reach::CommandLineOnly).then(|| arg.get_action().takes_values())
 }
 
 /// Splits a list of options at its commas, and drops empty options. A comma stays in a value if it is written `\,`, or if

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches};
 
-use super::table::{self, Reach, Shown};
+use super::table::{self, Reach, Visibility};
 use crate::cli::mount::args::{self, WatchdogLimit};
 use crate::config;
 use crate::supervision::state::Options;
@@ -40,7 +40,7 @@ pub(in crate::cli) fn daemon_argv(
 /// The words that pass the option `arg` on to the daemon. There are none unless it was given and is one that is forwarded.
 fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     let id = arg.get_id().as_str();
-    let long = arg.get_long().filter(|long| table::of(long).reach > Reach::Command);
+    let long = arg.get_long().filter(|long| table::of_long_option(long).reach > Reach::Command);
     let Some(long) = long.filter(|_| matches.value_source(id) == Some(ValueSource::CommandLine)) else {
         return Vec::new();
     };
@@ -57,7 +57,7 @@ fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
         }
         _ => vec![long.into()],
     };
-    let prefixes: &[_] = if table::of(long).reach == Reach::Both { &["--", "--options="] } else { &["--"] };
+    let prefixes: &[_] = if table::of_long_option(long).reach == Reach::Both { &["--", "--options="] } else { &["--"] };
     words.iter().flat_map(|word| prefixes.iter().map(move |prefix| joined(prefix, word))).collect()
 }
 
@@ -85,7 +85,7 @@ pub(in crate::cli::mount) fn supervised(argv: &[OsString]) -> Options {
 
 /// The options in force under `argv`, a result of [`daemon_argv`]. A coordinator's user and key files are left out.
 pub(in crate::cli::mount) fn in_force(argv: &[OsString], is_supervised: bool) -> Vec<String> {
-    let is_shown = |row: table::Row| row.shown != Shown::Nobody && row.reach != Reach::Supervisor;
+    let is_shown = |row: table::Row| row.shown != Visibility::Nobody && row.reach != Reach::Supervisor;
     let shown =
         argv.iter().skip(3).filter(|word| is_shown(table::of_word(word))).map(|word| word.to_string_lossy());
     let shown = shown.map(|word| match word.split_once('?') {

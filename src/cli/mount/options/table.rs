@@ -2,9 +2,9 @@
 
 use std::ffi::OsStr;
 
-use self::Reach::{Both, Command, Daemon, Supervisor, Typed};
+use self::Reach::{Both, Command, Daemon, Supervisor, CommandLineOnly};
 use self::Reload::{ByCommand, Changes, Fixed, Ignored};
-use self::Shown::{Everybody, Host, Nobody};
+use self::Visibility::{Everybody, Host, Nobody};
 use crate::cli::mount::args::MountArgs;
 use crate::config::Passthrough;
 
@@ -12,7 +12,7 @@ use crate::config::Passthrough;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli::mount) enum Reach {
     /// The option is not forwarded, and `-o` cannot name it.
-    Typed,
+    CommandLineOnly,
     /// The option is not forwarded, since it only selects or cancels other options.
     Command,
     /// The option reaches the supervisor, which removes it from its daemon's arguments.
@@ -37,7 +37,7 @@ pub(in crate::cli::mount) enum Reload {
 
 /// Who sees an option in the status.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli::mount) enum Shown {
+pub(in crate::cli::mount) enum Visibility {
     Nobody,
     /// Tenants do not see the option, since it has the host's paths or addresses, or other tenants' names.
     Host,
@@ -51,14 +51,14 @@ const KERNEL: Reload = Fixed("--read-only or an option such as -o noexec", |old,
 /// The rule for `--allow-other`. Only root reloads, and its mounts allow others by default, so only the negation matters.
 const OTHERS: Reload = Fixed("--allow-other", |old, new| old.no_allow_other != new.no_allow_other);
 
-fn copies(args: &MountArgs) -> bool {
+fn has_passthrough_off(args: &MountArgs) -> bool {
     args.passthrough == Passthrough::Off
 }
 
 /// Each row begins with the long names of the options that it describes.
-const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
-    ("help foreground reload ready-pipe handed interim trial keep-stderr", Typed, Ignored, Nobody),
-    ("options", Typed, KERNEL, Everybody),
+const OPTIONS: &[(&str, Reach, Reload, Visibility)] = &[
+    ("help foreground reload ready-pipe handed interim trial keep-stderr", CommandLineOnly, Ignored, Nobody),
+    ("options", CommandLineOnly, KERNEL, Everybody),
     ("preset no-make-mountpoint no-seal-mountpoint no-defer-temp-files", Command, Ignored, Nobody),
     ("no-supervise", Command, Fixed("--supervise", |_, new| new.no_supervise), Nobody),
     ("supervise", Supervisor, Ignored, Everybody),
@@ -71,7 +71,7 @@ const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
     ("read-only", Daemon, KERNEL, Everybody),
     ("allow-other no-allow-other", Daemon, OTHERS, Everybody),
     ("allow-idmap", Daemon, Fixed("--allow-idmap", |old, new| old.allow_idmap != new.allow_idmap), Everybody),
-    ("passthrough", Daemon, Fixed("--passthrough off", |old, new| copies(old) != copies(new)), Everybody),
+    ("passthrough", Daemon, Fixed("--passthrough off", |old, new| has_passthrough_off(old) != has_passthrough_off(new)), Everybody),
     ("tenant", Daemon, Fixed("--tenant", |old, new| old.tenant != new.tenant), Everybody),
     ("tenants coordinator coordinator-file log-file metrics-listen", Daemon, Changes, Host),
     ("attach-legacy legacy-fsdir map-tenant", Daemon, Changes, Host),
@@ -91,11 +91,11 @@ const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
 pub(in crate::cli::mount) struct Row {
     pub(in crate::cli::mount) reach: Reach,
     pub(in crate::cli::mount) reload: Reload,
-    pub(in crate::cli::mount) shown: Shown,
+    pub(in crate::cli::mount) shown: Visibility,
 }
 
 /// The row of a long option. An option of a later release goes to the daemon.
-pub(super) fn of(long: &str) -> Row {
+pub(super) fn of_long_option(long: &str) -> Row {
     let found = OPTIONS.iter().find(|(names, ..)| names.split(' ').any(|name| name == long));
     let &(_, reach, reload, shown) = found.unwrap_or(&("", Daemon, Changes, Nobody));
     Row { reach, reload, shown }
@@ -106,15 +106,15 @@ pub(in crate::cli::mount) fn of_word(word: impl AsRef<OsStr>) -> Row {
     let word = word.as_ref().to_string_lossy();
     let mut parts = word.trim_start_matches('-').split('=');
     match (parts.next().unwrap_or_default(), parts.next()) {
-        ("options", Some(it)) if of(it).reach == Both => Row { reach: Daemon, shown: Nobody, ..of(it) },
+        ("options", Some(it)) if of_long_option(it).reach == Both => Row { reach: Daemon, shown: Nobody, ..of_long_option(it) },
         // An empty value means that the option is not given. The unit passes `--require-drive=` for a store without a drive.
-        (long, Some("")) if parts.next().is_none() => Row { reach: Supervisor, ..of(long) },
-        (long, _) => of(long),
+        (long, Some("")) if parts.next().is_none() => Row { reach: Supervisor, ..of_long_option(long) },
+        (long, _) => of_long_option(long),
     }
 }
 
 /// The name of the first option in the table that differs between `old` and `new`, but that a reload cannot change.
-pub(in crate::cli::mount) fn changed_for_good(old: &MountArgs, new: &MountArgs) -> Option<&'static str> {
+pub(in crate::cli::mount) fn changed_fixed_option(old: &MountArgs, new: &MountArgs) -> Option<&'static str> {
     OPTIONS.iter().find_map(|(_, _, reload, _)| match reload {
         Fixed(name, differs) if differs(old, new) => Some(*name),
         _ => None,
@@ -156,7 +156,7 @@ mod tests {
             ("--passthrough=OFF", "--passthrough=auto", Some("--passthrough off")),
             ("--tenant=a", "--tenant=b", Some("--tenant")),
         ] {
-            assert_eq!(changed_for_good(&args(old), &args(new)), refused, "{old}, then {new}");
+            assert_eq!(changed_fixed_option(&args(old), &args(new)), refused, "{old}, then {new}");
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::os::other_process::{OWN_PROGRAM, is_same_file};
 use crate::store::Store;
 
 /// What a daemon needs to answer such a reload.
-pub(in crate::cli::mount) struct InPlace {
+pub(in crate::cli::mount) struct InPlaceReloader {
     pub(in crate::cli::mount) mailbox: Mailbox,
     pub(in crate::cli::mount) store: Arc<Store>,
     pub(in crate::cli::mount) declarer: TenantDeclarer,
@@ -24,7 +24,7 @@ pub(in crate::cli::mount) struct InPlace {
     pub(in crate::cli::mount) files: FilesInForce,
 }
 
-impl InPlace {
+impl InPlaceReloader {
     /// Answers the request in the mailbox. The command has checked that its options are those in force.
     pub(in crate::cli::mount) fn answer(&mut self, reporter: &Reporter) -> Result<()> {
         let Some(argv) = self.mailbox.take()? else { return Ok(()) };

@@ -45,7 +45,7 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
 
 /// If the tenants file was applied to a stand-in, saves it there, so that it is applied to the real store later.
 fn keep_for_store(applied_to: &Store, file: &TenantsFile) {
-    let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of(std::process::id())).flatten();
+    let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of_process(std::process::id())).flatten();
     if let Some(Err(e)) = dir.map(|dir| dir.keep_tenants(&file.text)) {
         log::error!("{e} (reload once the store serves)");
     }
@@ -61,7 +61,7 @@ pub(super) struct PendingTenants {
     /// The stand-in that served before this daemon, if there was one.
     stand_in: Option<StandInDir>,
     /// The tenants file is in force, but has not been applied to this store yet.
-    is_owed: bool,
+    store_lacks_file: bool,
 }
 
 impl PendingTenants {
@@ -77,18 +77,18 @@ impl PendingTenants {
         };
         let stand_in = (applies == Some(false)).then(stand_in::of_supervisor).flatten();
         let owed = stand_in.as_ref().and_then(StandInDir::tenants);
-        let is_owed = owed.is_some();
+        let store_lacks_file = owed.is_some();
         let file = match (&args.tenants, in_force.take().or(owed)) {
             (Some(path), Some(text)) => TenantsFile::parse(path, &text).map(Some),
             _ => read(args),
         };
         *in_force = file.iter().flatten().next().map(|file| file.text.clone());
-        PendingTenants { file, applies, continues_mount, stand_in, is_owed }
+        PendingTenants { file, applies, continues_mount, stand_in, store_lacks_file }
     }
 
     /// Notes that the store is not the one that served last, as after a drive's replacement, and so needs the tenants file.
     pub(super) fn note_new_store(&mut self) {
-        self.is_owed = true;
+        self.store_lacks_file = true;
     }
 
     /// Applies the file, if needed, at the first call. `lacks_settings` says that `store` is a stand-in without an outline.
@@ -96,7 +96,7 @@ impl PendingTenants {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
         let needs_file =
-            if store.disk().is_stand_in() { lacks_settings && !self.is_owed } else { self.is_owed };
+            if store.disk().is_stand_in() { lacks_settings && !self.store_lacks_file } else { self.store_lacks_file };
         if self.applies == Some(false) && !needs_file {
             file.iter().flatten().for_each(|file| store.tenants().note_declared(file));
             return Ok(());
@@ -108,7 +108,7 @@ impl PendingTenants {
             }
             match stand_in.filter(|_| !store.disk().is_stand_in()) {
                 Some(stand_in) => {
-                    store.tenants().declare_tenants(&as_followed_by(&file, &stand_in)?, &|_, _| {})?;
+                    store.tenants().declare_tenants(&without_stand_in_edits(&file, &stand_in)?, &|_, _| {})?;
                     store.tenants().note_declared(&file);
                 }
                 None => store.tenants().declare_tenants(&file, &|_, _| {})?,
@@ -129,7 +129,7 @@ impl PendingTenants {
 }
 
 /// The file without the settings that somebody has changed in the stand-in since it was applied.
-fn as_followed_by(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
+fn without_stand_in_edits(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
     let mut followed = TenantsFile::parse(&file.path, &file.text)?;
     for declared in &mut followed.tenants {
         if let Ok(now) = TenantSettings::stored(&stand_in.path(), &declared.tenant) {
