@@ -1,4 +1,4 @@
-//! (fail points) Lets a test wait until the mount is at rest, by reading an extended attribute.
+//! Lets a test wait until the mount is at rest, by reading an extended attribute. Only builds with fail points have this.
 //!
 //! Whoever queues work wakes a thread, and the kernel queues a RELEASE before close(2) returns. So no work is
 //! left at a moment when all threads sleep, except for work that waits for a time. Of that, deferred files and
@@ -17,10 +17,10 @@ use crate::store::write_watch::WriteWatch;
 use crate::tables::census::{Census, Sizes};
 use crate::workers::Workers;
 
-/// The attribute. Every inode has it, and its value is empty.
+/// Reading this attribute blocks until the mount is at rest. Every inode has it, and its value is empty.
 pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
 
-/// Another attribute of every inode. Its value has the rows of each of the daemon's tables, as JSON.
+/// Another attribute of every inode. Its value is the number of rows in each of the daemon's tables, as JSON.
 pub(super) const TABLES: &str = "user.fencefs.tables";
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_millis(1);
 /// truncates it, and counts it anew.
 const WATCH_ROUNDS: usize = 4;
 const OWN_THREAD: &str = "fencefs-at-rest";
-/// Threads that run by the clock, and so never come to rest, by the first 15 bytes of their names.
+/// The periodic threads, which never come to rest. Their names are cut to 15 bytes, as in /proc.
 const PERIODIC: [&str; 10] = [
     OWN_THREAD,
     "fencefs-timer",
@@ -106,7 +106,7 @@ fn comes_to_rest(
     all_threads_sleep_by(deadline)
 }
 
-/// Threads are read one after another. They have slept at the same time if none ran between two readings.
+/// Waits for a moment at which all threads sleep. /proc is read thread by thread, so two readings in a row must be equal.
 fn all_threads_sleep_by(deadline: Instant) -> bool {
     while Instant::now() < deadline {
         let first = sleeping_threads();
@@ -118,7 +118,7 @@ fn all_threads_sleep_by(deadline: Instant) -> bool {
     false
 }
 
-/// How often each thread has gone to sleep, by its id. `None` if one of them is at work.
+/// How often each thread has gone to sleep, by its id. `None` if a thread is at work.
 fn sleeping_threads() -> Option<BTreeMap<OsString, u64>> {
     let mut sleeps = BTreeMap::new();
     for thread in std::fs::read_dir("/proc/self/task").ok()?.flatten() {
@@ -130,7 +130,7 @@ fn sleeping_threads() -> Option<BTreeMap<OsString, u64>> {
         if PERIODIC.contains(&name) && count > 0 {
             continue;
         }
-        // A thread that pauses has more to do. One that awaits work sleeps in another function.
+        // A thread in nanosleep has more work to do after its pause. An idle thread sleeps in another kernel function.
         let function = std::fs::read_to_string(thread.path().join("wchan")).unwrap_or_default();
         if TEMPORARY.contains(&name) || !field("State:")?.starts_with('S') || function.contains("nanosleep") {
             return None;

@@ -19,23 +19,23 @@ pub(crate) struct Caller {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) ids: Ids,
-    /// 0 in a foreign PID namespace.
+    /// The thread's id, or 0 if the thread is outside the daemon's PID namespace.
     pub(crate) tid: u32,
-    /// The kernel's number of the request.
+    /// The kernel's unique id of the FUSE request.
     pub(crate) request: u64,
     pub(crate) call: Call,
     pub(crate) arrival: Arrival,
 }
 
-/// What a caller's `uid` and `gid` are (`identify.rs`).
+/// Says how to interpret a caller's `uid` and `gid` (`identify.rs`).
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Ids {
     OfHost,
-    /// Unknown, or the owner of the file that the request creates.
+    /// The kernel sent no ids (`--allow-idmap`). They are unknown, or name the owner of the file that the request creates.
     Withheld {
         connection: u32,
     },
-    /// The host's. The container's mounts of this connection may translate them.
+    /// The host's ids of a caller in a container. The container's mounts of this connection may translate them.
     InContainer {
         container: Container,
         connection: u32,
@@ -48,28 +48,28 @@ impl Caller {
     }
 }
 
-/// The process of each recent thread. /proc is read at most once a request for each fact, and never under the lock.
+/// Caches the process of each recent caller. /proc is read at most once a request for each fact, never under a lock.
 pub(crate) struct Processes {
     threads: Mutex<LruCache<u32, Thread>>,
-    /// Of the threads that closed a written file last.
+    /// The open `statm` files of the threads that most recently closed a written file.
     writers: Mutex<LruCache<u32, Statm>>,
 }
 
 tables!(Processes { threads, writers });
 
-/// The most descriptors that are kept for writers, and how many of the daemon's limit it takes to keep one.
+/// At most this many `statm` files stay open, and at most one for every `LIMIT_FOR_A_WRITER` descriptors of the limit.
 const MOST_WRITERS: u64 = 128;
 const LIMIT_FOR_A_WRITER: u64 = 256;
 
 #[derive(Clone)]
 struct Thread {
     info: ThreadInfo,
-    /// Thread ids are reused, so an entry expires.
+    /// When `info` was read. Thread ids are reused, so an entry expires.
     since: Instant,
     /// The request for which `info` was checked and `ancestors` were read.
     request: u64,
     ancestors: Option<Arc<[u32]>>,
-    /// Only where the kernel withholds it.
+    /// The thread's user, read from /proc. It is set only if the kernel withholds the user from requests.
     uid: Option<u32>,
 }
 
@@ -85,12 +85,12 @@ impl Default for Processes {
 }
 
 impl Processes {
-    /// The caller's process as last seen: good enough for counting, and free of system calls.
+    /// The caller's process as cached. It may be outdated, which is good enough for statistics and saves system calls.
     pub(crate) fn recent(&self, who: Caller) -> Process {
         self.thread(who).info.process
     }
 
-    /// The caller's user as last seen: only for counting.
+    /// The caller's user as cached. It may be outdated, so use it only for statistics.
     pub(crate) fn recent_user(&self, who: Caller) -> u32 {
         let Ids::Withheld { .. } = who.ids else { return who.uid };
         let thread = self.thread(who);
@@ -101,12 +101,12 @@ impl Processes {
         })
     }
 
-    /// The caller's process, checked against the kernel.
+    /// The caller's process, after checking that the cached thread id still belongs to it.
     pub(crate) fn of(&self, who: Caller) -> Process {
         self.checked(who).info.process
     }
 
-    /// A caller as the eviction order knows it; `None` for one outside the daemon's PID namespace.
+    /// The caller's process and thread, for the eviction order. `None` if the caller is outside the daemon's PID namespace.
     pub(crate) fn opener(&self, who: Caller) -> Option<Opener> {
         (who.tid != 0).then(|| Opener::thread_of(self.recent(who).pid, who.tid))
     }
@@ -136,7 +136,7 @@ impl Processes {
         closer
     }
 
-    /// Closes the descriptors that are kept for writers.
+    /// Closes the cached `statm` files.
     pub(crate) fn forget_writers(&self) {
         self.writers.lock().clear();
     }

@@ -1,11 +1,11 @@
-//! (tests, feature `fuzzing`) What programs hand to the mount as bytes.
+//! Fuzz targets for the bytes that the mount parses. They exist in tests and with the feature `fuzzing`.
 
 use super::inodes::places;
 use super::takeover::take::ConnectionInfo;
 use crate::control::ioctl;
 use crate::os::acl::Acl;
 
-/// An access control list.
+/// Fuzzes the parser of access control lists.
 pub fn acl(bytes: &[u8]) {
     if let Ok(acl) = Acl::parse(bytes) {
         assert_eq!(Acl::parse(&acl.encode()).expect("it was made here"), acl);
@@ -13,13 +13,13 @@ pub fn acl(bytes: &[u8]) {
     }
 }
 
-/// The argument of an ioctl.
+/// Fuzzes the parsers of ioctl arguments.
 pub fn ioctl(bytes: &[u8]) {
     ioctl::parses(bytes);
     crate::control::load_ioctls::parses(bytes);
 }
 
-/// What a daemon is told of the connection that it takes over, and what the last one wrote down.
+/// Fuzzes the parsers of what a daemon gets at a takeover: the connection's description and the last daemon's journal.
 pub fn handed(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(handed) = text.parse::<ConnectionInfo>() {

@@ -21,12 +21,12 @@ pub(super) struct Idmap {
 }
 
 impl Idmap {
-    /// Called before the kernel's first message.
+    /// Records that `--allow-idmap` is on. Call this before the kernel's INIT.
     pub(super) fn allow(&self) {
         self.is_allowed.store(true, Ordering::Relaxed);
     }
 
-    /// Called before the first request.
+    /// Records the number of the FUSE connection. Call this before the first request.
     pub(super) fn set_connection(&self, number: u32) {
         self.connection.store(number, Ordering::Relaxed);
     }
@@ -56,14 +56,14 @@ impl Idmap {
 }
 
 impl Caller {
-    /// The caller with its user and group on the host. Safe during a close.
+    /// Returns the caller with its user and group on the host. This is safe to call while serving a close.
     pub(in crate::fuse) fn with_host_ids(self) -> Caller {
         let Ids::Withheld { .. } = self.ids else { return self };
         let (uid, gid) = idmap::ids_of(self.tid).unwrap_or((UNKNOWN_ID, UNKNOWN_ID));
         Caller { uid, gid, ids: Ids::OfHost, ..self }
     }
 
-    /// The same, and with its container if it has one. Not for a close: see [`Container::of`].
+    /// Like `with_host_ids`, and also finds the caller's container. Never call it for a close: see [`Container::of`].
     pub(in crate::fuse) fn identified(self) -> Caller {
         let Ids::Withheld { connection } = self.ids else { return self };
         let ids = Container::of(self.tid)
@@ -71,7 +71,7 @@ impl Caller {
         Caller { ids, ..self.with_host_ids() }
     }
 
-    /// What the daemon's own access checks go by.
+    /// The caller's credentials, for the permission checks that the daemon makes itself.
     pub(in crate::fuse) fn credentials(self) -> Credentials {
         let who = self.identified();
         let mapping = match who.ids {

@@ -1,9 +1,9 @@
 //! Requests for which the kernel holds a directory's lock, and for a rename perhaps the whole mount's.
 //!
-//! If such a request waited, every look-up and change in the directory would wait behind it, each for its own turn. So it is answered with
-//! ESTALE. The kernel drops its locks and walks the path again, and the first request of that walk waits instead. A call that names no
-//! directory on its way (a bare name, on a mount whose permissions the kernel does not check) sends no such request, and waits locked.
-//! A CREATE waits for a hand-over in the same way.
+//! If such a request waited, every look-up and change in the directory would queue behind it, and then wait in turn. So it
+//! gets ESTALE. The kernel drops its locks and walks the path again, and the first request of that walk waits instead. If
+//! the path has no directory (a bare name, on a mount whose permissions the kernel does not check), the walk sends no such
+//! request, and the call waits with the lock. A CREATE waits for a hand-over in the same way.
 //!
 //! # Calls that wait for a removal (docs/reference/removals.md)
 //!
@@ -35,31 +35,31 @@ use crate::sync::Mutex;
 /// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
 pub(super) const RETRY_LIFE: Duration = Duration::from_secs(5);
 
-/// The locks of one request.
+/// A request for which the kernel has locked directories.
 #[derive(Clone, Copy)]
 pub(super) struct Locked {
     pub(super) who: Caller,
-    /// One directory twice, or the two of a rename.
+    /// The locked directories: the same one twice, or the two of a rename.
     pub(super) dirs: [INodeNo; 2],
-    /// The kernel retries a call only once.
+    /// False if the request is a retry already, since the kernel retries a call only once.
     pub(super) may_retry: bool,
-    /// What the retry sends if the name exists by then: for a CREATE, an OPEN.
+    /// The request that the retry sends if the name exists by then. For a CREATE, that is an OPEN.
     pub(super) call: Call,
 }
 
 pub(super) enum Obstacle {
-    /// The fence of this directory's tenant.
+    /// A removal has closed the fence of this directory's tenant.
     Fence(INodeNo),
     Backlog(Backlog),
 }
 
 pub(super) enum Stage {
     Sent(Obstacle),
-    /// The retry will wait at the gate of a hand-over.
+    /// The request got ESTALE because of a hand-over, and its retry will wait at the gate.
     SentFromGate,
     /// The retry has waited for all of `--fence-wait`.
     TimedOut,
-    /// The retry is under way, and may still wait with its locks.
+    /// The retry is walking its path, and may still have to wait while it has directories locked.
     Walking,
 }
 
@@ -77,11 +77,11 @@ pub(super) struct Retry {
 }
 
 pub(super) struct LockedDirs {
-    /// By thread id.
+    /// The retries that are expected or under way, by thread id.
     retries: Mutex<HashMap<u32, Retry>>,
     /// Spares most requests the lock of `retries`.
     has_retries: AtomicBool,
-    /// Directories in which a locked wait has timed out, and until when nothing waits there: the calls behind it have waited already.
+    /// Directories in which a wait timed out, each with the time until which requests skip the wait, having queued already.
     timed_out: Mutex<HashMap<INodeNo, Instant>>,
     begun: Instant,
 }
@@ -126,12 +126,12 @@ impl LockedDirs {
         self.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
-    /// Has no request wait with the lock of `dir` for some time.
+    /// Makes requests that have `dir` locked fail instead of waiting, until the time `until`.
     pub(super) fn note_timed_out(&self, dir: INodeNo, until: Instant) {
         self.timed_out.lock().insert(dir, until);
     }
 
-    /// How long this daemon has known of the retries.
+    /// How long this daemon has been tracking retries.
     pub(super) fn age(&self) -> Duration {
         self.begun.elapsed()
     }

@@ -61,12 +61,12 @@ pub use takeover::take::{ConnectionInfo, Takeover};
 /// How long the kernel may cache entries and attributes. The daemon invalidates what changes.
 const CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
 const NO_CACHE: Duration = Duration::ZERO;
-/// How much later than it was told the kernel's coarse clock may forget.
+/// The kernel's clock is coarse, so a cached entry may outlive its timeout by this much.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 /// The kernel's longest WRITE.
 const MAX_WRITE_BYTES: u32 = 1 << 20;
 
-/// What a number stands for.
+/// What an inode number stands for: a node of the store, or a file in `.fencefs`.
 enum Inode {
     Node(NodeId),
     Virtual(VirtualIno),

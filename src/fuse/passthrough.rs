@@ -1,4 +1,4 @@
-//! Whether the kernel takes a store's files for passthrough.
+//! Negotiates FUSE passthrough, and tests whether the kernel accepts the store's files as backing files.
 //!
 //! # Memory limits of cgroups (docs/reference/operations.md)
 //!
@@ -45,8 +45,8 @@ pub(super) fn is_offered(config: &KernelConfig) -> bool {
 
 /// Asks for passthrough in the answer to INIT. Returns whether the kernel offers it.
 pub(super) fn negotiate(config: &mut KernelConfig, is_store_stacked: bool) -> bool {
-    // The mount counts as standing on this many filesystems, of two that the kernel allows: only where the store is on an
-    // overlay itself does that leave none for an overlay over the mount.
+    // The kernel stacks filesystems at most two deep. A depth of 1 leaves room for an overlay on top of the mount, but a
+    // store that is on an overlay itself needs 2.
     let depth = if is_store_stacked { 2 } else { 1 };
     is_offered(config)
         && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
@@ -66,8 +66,8 @@ pub(super) fn try_file(connection: impl AsFd, file: &File) -> Result<u32> {
     Ok(number)
 }
 
-/// Tries passthrough on a connection that nobody sees. The number of event loops depends on it, and is fixed before the real
-/// connection can be asked.
+/// Tries passthrough on a temporary, detached mount. The number of event loops depends on the result, and must be chosen
+/// before the real connection exists.
 pub(super) fn will_work(store: &Path, disk: &Disk, writer: &ValueWriter) -> bool {
     let tried = || {
         let device = device::open_device()?;

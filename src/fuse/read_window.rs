@@ -11,7 +11,7 @@ use std::fs;
 use super::MAX_WRITE_BYTES;
 use crate::os::kernel;
 
-/// The kernel's default. INIT can only lower it.
+/// The kernel's default read-ahead window. The answer to INIT can only lower it.
 const DEFAULT_KIB: u32 = 128;
 const WIDE_KIB: u32 = MAX_WRITE_BYTES >> 10;
 

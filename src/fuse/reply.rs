@@ -13,10 +13,10 @@ use crate::os::direct::AlignedBuffer;
 use crate::os::{Attr, Timespec};
 use crate::store::disk_check::DiskCheck;
 
-/// The part of the store that is told of the disk's errors. One process serves one store.
+/// Receives the disk errors that [`errno`] sees. It is global because a process serves only one store.
 static DISK_CHECK: Mutex<Weak<DiskCheck>> = Mutex::new(Weak::new());
 
-/// Makes [`errno`] report the disk's errors to this part of a store.
+/// Makes [`errno`] report disk errors to `disk_check`.
 pub(in crate::fuse) fn report_errors_to(disk_check: &Arc<DiskCheck>) {
     *DISK_CHECK.lock() = Arc::downgrade(disk_check);
 }
@@ -72,7 +72,7 @@ impl TimedAttr {
         TimedAttr { attr, ttl: Duration::ZERO }
     }
 
-    /// Whether it is a negative entry.
+    /// Whether this is a negative entry, which says that the name does not exist.
     pub(crate) fn is_absent(&self) -> bool {
         self.attr.ino == INodeNo(0)
     }
@@ -87,7 +87,7 @@ pub(in crate::fuse) fn negative() -> FileAttr {
     FileAttr { nlink: 0, ..plain(INodeNo(0), FileType::RegularFile, &Attr::default()) }
 }
 
-/// Attributes without any of the mount's overrides.
+/// Converts the store's attributes to FUSE's, without any of the mount's overrides of owner and mode.
 pub(in crate::fuse) fn plain(ino: INodeNo, kind: FileType, a: &Attr) -> FileAttr {
     let mtime = a.mtime.to_system_time();
     FileAttr {
@@ -116,7 +116,6 @@ pub(in crate::fuse) fn current(ino: INodeNo, kind: FileType, attr: Attr) -> File
     FileAttr { nlink, ..plain(ino, kind, &Attr { atime: now, mtime: now, ctime: now, ..attr }) }
 }
 
-/// The kernel's word for a kind of record.
 pub(in crate::fuse) fn kind_of(kind: RecordKind) -> FileType {
     match kind {
         RecordKind::File => FileType::RegularFile,

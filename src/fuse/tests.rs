@@ -1,4 +1,4 @@
-//! Requests without a kernel that asks.
+//! Tests that call the filesystem directly, without a kernel.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::key::Tenant;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// A filesystem that no kernel knows of, with nothing going on by itself.
+/// Builds a filesystem that is not mounted, and whose keeper is stopped.
 pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let path = dir.path().join("store");
@@ -51,7 +51,7 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");
 }
 
-/// The stand-in's table is exhaustive, so a handler that screens its request has a row there.
+/// Each handler must call `screen`. The stand-in's table is exhaustive, so it then has a row for every request.
 #[test]
 fn every_handler_that_answers_screens_its_request() {
     let handlers = include_str!("mount/dispatch.rs").split("\n    fn ");

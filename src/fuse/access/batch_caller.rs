@@ -1,4 +1,4 @@
-//! What an ioctl for many keys learns of its caller only once. Reading the credentials takes longer than serving a key.
+//! Reads a caller's credentials once for a whole batch ioctl, because reading them takes longer than serving a key.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -20,7 +20,6 @@ pub(crate) struct BatchCaller {
 }
 
 impl BatchCaller {
-    /// Reads the caller's credentials.
     pub(crate) fn new(who: Caller, tenant: Tenant) -> BatchCaller {
         BatchCaller { who, credentials: Arc::new(who.credentials()), tenant, entered: Cell::new(None) }
     }

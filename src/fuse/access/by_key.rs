@@ -1,9 +1,9 @@
 //! `by-key`: a tenant's keys under percent-encoded names, including its pathless keys.
 //!
-//! An entry here is a second name of an ordinary node, so the kernel trusts none: whoever takes a key away need not
-//! tell it of two. What is made or unlinked here under a key that also has a path is told at that path. That is
-//! never waited for: the request holds this directory's lock in the kernel, and a rename between the two directories
-//! may hold the other one.
+//! An entry here is a second name of an ordinary node. The kernel may not cache it, so deleting a key invalidates only the
+//! ordinary name. Creating or unlinking a key here also invalidates its ordinary path, if it has one. The request never
+//! waits for that invalidation: it holds the kernel's lock on `by-key`, and a rename between the two directories may hold
+//! the lock of the other directory.
 //!
 //! # Keys by name (docs/reference/files.md)
 //!
@@ -65,8 +65,8 @@ use crate::os::access::{SEARCH, WRITE};
 use crate::percent;
 use crate::store::NodeId;
 
-/// Longest name that is listed: with its attributes it still fits the smallest buffer that the kernel offers, one page.
-/// A longer one would end the listing.
+/// The longest name that is listed. With its attributes it still fits the kernel's smallest readdir buffer, one page. A
+/// longer name would end the listing.
 const MAX_LISTED_BYTES: usize = 3944;
 
 /// The name under which a key is listed, unless that is too long.
@@ -81,7 +81,7 @@ fn no_name() -> Error {
 }
 
 impl AccessControl {
-    /// The entry that a change is about; [`Kind::NotPermitted`] where there is none to be changed.
+    /// Resolves the name that a request changes. Fails with [`Kind::NotPermitted`] for `.fencefs` and the files in it.
     pub(crate) fn named(&self, who: Caller, name: &RequestName) -> Result<NamedEntry> {
         Ok(match self.inodes.inode(name.parent) {
             Inode::Virtual(v) if v.is_by_key() => {
@@ -91,7 +91,7 @@ impl AccessControl {
         })
     }
 
-    /// The entry of a change that `by-key` does not offer.
+    /// Like `named`, for the changes that are not permitted in `by-key`.
     pub(crate) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
         let dir = self.inodes.node(*parent)?;
         self.inodes.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
@@ -109,14 +109,14 @@ impl AccessControl {
         let key = Key::new(percent::decode_entry(name).ok_or_else(no_name)?)?;
         let (dir, name) = self.tree.place_of_key(&tenant, &key)?;
         if key.as_bytes().is_empty() && self.records.child(dir, &name).is_none() {
-            // Nobody makes that one: a name that is no encoding is a mistake, unless an import brought the empty key.
+            // Only an import can create the empty key. Without that key, the name `%` is a mistake.
             return Err(no_name());
         }
         self.may_enter(who, dir, wants).map(|()| EntryName::new(dir, name))
     }
 
-    /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
-    /// judged by `by-key`'s mode.
+    /// Checks that the caller has the permissions `wants` on `dir`, and may search the directories above it, since the
+    /// kernel has not walked through them. The kernel did check the tenant's directory, whose mode `by-key` has.
     pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
         let mut at = self.tree.governing(dir);
         let mut wants = wants;
@@ -131,7 +131,7 @@ impl AccessControl {
         Ok(())
     }
 
-    /// Refuses to move a key that has a path by its `by-key` name: the kernel would take the entry at the path for what it was.
+    /// Refuses to rename a key through `by-key` if it has an ordinary path, whose cached entry would become wrong.
     pub(crate) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
         let has_path = |it: &NamedEntry| it.by_key && self.tree.governing(it.at.dir) == it.at.dir;
         let is_dir = |it: &NamedEntry| {
@@ -149,7 +149,7 @@ impl AccessControl {
         Ok(())
     }
 
-    /// Attributes of `by-key`: who may use the tenant's directory may use it.
+    /// The attributes of `by-key`, which has the owner and mode of the tenant's directory.
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_name)?;
@@ -157,7 +157,7 @@ impl AccessControl {
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
-        // The time of its last change is always now, so that the kernel never believes a listing that it kept.
+        // Its modification time is always now, so the kernel never reuses a cached listing.
         reply::current(self.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 

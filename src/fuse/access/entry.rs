@@ -19,9 +19,9 @@ impl RequestName {
     }
 }
 
-/// The entry that a [`RequestName`] stands for.
+/// The store's directory entry that a [`RequestName`] stands for.
 pub(crate) struct NamedEntry {
     pub(crate) at: EntryName,
-    /// The request named it in `by-key`.
+    /// Whether the request reached the entry through `by-key`.
     pub(crate) by_key: bool,
 }

@@ -1,6 +1,6 @@
 //! Keeps the directories of a tenant open to its group, whatever the umask of the program that makes them.
 //!
-//! The Kubernetes driver gives every directory of a volume to a pod's `fsGroup`. With this it must walk the volume only once.
+//! The Kubernetes driver gives every directory of a volume to a pod's `fsGroup`. This setting saves it from doing so twice.
 //!
 //! # Directories for a tenant's group (docs/reference/files.md)
 //!
@@ -22,13 +22,13 @@ use crate::store::{NodeId, ROOT, SetAttr};
 const OFF: &[u8] = b"off";
 /// New directories are opened to the group.
 const NEW: &[u8] = b"new";
-/// As [`NEW`], and whoever set it has opened the existing ones. A change that closes one sets the attribute back to [`NEW`].
+/// Like [`NEW`], and the existing directories are open to the group too. Closing one sets the attribute back to [`NEW`].
 const ALL: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
 const OPEN: u32 = libc::S_ISGID | libc::S_IRWXG;
 
 impl AccessControl {
-    /// The attribute's value in the tenant of a node.
+    /// The value of `user.fencefs.group_directories` for the tenant of a node.
     pub(crate) fn group_directories(&self, id: NodeId) -> Result<Vec<u8>> {
         Ok(self.attributes.tenant_attribute(id, GROUP_DIRECTORIES)?.unwrap_or_else(|| OFF.into()))
     }
@@ -47,7 +47,7 @@ impl AccessControl {
         Ok(if may_lack && self.group_directories(parent)? != OFF { OPEN } else { 0 })
     }
 
-    /// Withdraws [`ALL`] before a change that takes a directory from its group.
+    /// Downgrades [`ALL`] to [`NEW`] before a chmod or chown takes a directory away from its group.
     pub(crate) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & OPEN != OPEN);
         if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {

@@ -30,7 +30,7 @@ use crate::store::records::Records;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::tree::KeyTree;
 
-/// Decides what a caller names, and whether the caller may use it.
+/// Resolves the names in a request, and checks whether the caller may use them.
 pub(super) struct AccessControl {
     view: Arc<NodeView>,
     inodes: Arc<Inodes>,

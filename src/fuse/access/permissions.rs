@@ -21,24 +21,24 @@ use crate::store::{NodeId, Owner, Staged};
 /// The attribute of a directory's record that keeps its default ACL.
 pub(crate) const KEPT_DEFAULT: &str = "user.fencefs.dacl";
 
-/// The mode that a caller asks for something new.
+/// The mode and umask with which a caller creates a file or directory.
 #[derive(Clone, Copy)]
 pub(crate) struct NewMode {
     pub(crate) mode: u32,
     pub(crate) umask: u32,
 }
 
-/// Owner, mode and ACLs of something new.
+/// The owner, mode and ACLs of a new file or directory.
 pub(crate) struct NewOwner {
     pub(crate) owner: Owner,
     access: Option<Acl>,
     default: Option<Acl>,
-    /// The set-group-id bit of the directory above.
+    /// The parent directory's set-group-id bit.
     inherited_bits: u32,
 }
 
 impl NewOwner {
-    /// Has `stage` stage a new value for this owner, and gives that value its ACL.
+    /// Calls `stage` to stage a new value with this owner, and then gives that value its ACL.
     pub(crate) fn stage(&self, stage: impl FnOnce(Owner) -> Result<Staged>) -> Result<Staged> {
         let staged = stage(self.owner)?;
         write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
@@ -53,7 +53,7 @@ pub(crate) fn write_acl(file: &File, name: &str, acl: Option<&Acl>) -> Result<()
     acl.map_or(Ok(()), |acl| os::xattr_set(file, name, &acl.encode(), XattrMode::Set))
 }
 
-/// What a node says of who may use it, as the kernel was told.
+/// Collects a node's owner, mode and ACL for a permission check, from the attributes that the kernel is shown.
 pub(crate) fn guard<'a>(attr: &FileAttr, acl: Option<&'a Acl>) -> Guard<'a> {
     let kind = if attr.kind == FileType::Directory { libc::S_IFDIR } else { libc::S_IFREG };
     Guard { mode: kind | u32::from(attr.perm), uid: attr.uid, gid: attr.gid, acl }
@@ -68,7 +68,7 @@ pub(crate) fn require(who: &Credentials, wants: u32, attr: &FileAttr, acl: Optio
 }
 
 impl AccessControl {
-    /// Owner and mode of something that the caller makes in a directory. A default ACL there takes the place of the umask.
+    /// The owner, mode and ACLs of a node that the caller creates in `dir`. A default ACL on `dir` replaces the umask.
     pub(crate) fn new_owner(
         &self,
         who: Caller,
@@ -92,12 +92,12 @@ impl AccessControl {
         file.map_or(Ok(None), |file| read_acl(&file, name))
     }
 
-    /// The access list of a node, where its mode is not all that decides who may use it.
+    /// The access ACL of a node. `None` if its mode alone decides who may use it.
     pub(crate) fn access_list(&self, who: Caller, id: NodeId) -> Result<Option<Acl>> {
         self.kept_acl(who, id, KEPT_ACCESS)
     }
 
-    /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
+    /// Checks that the sticky bit of `dir` lets the caller remove a file of `owner`, where the kernel cannot check.
     pub(crate) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
         if who.credentials().may_take(guard(&self.view.attr_of(dir, who)?.attr, None), owner) {
             return Ok(());
@@ -116,12 +116,12 @@ impl AccessControl {
         self.check_sticky(who, dir, self.view.written_attr(theirs.node, theirs)?.attr.uid)
     }
 
-    /// Refuses an open of a node's `value` that ext4 would refuse. The kernel has checked another value's permissions, or none.
+    /// Checks the caller's permission to open `value` with `flags`. The kernel has checked another value's mode, or none.
     pub(crate) fn may_use(&self, who: Caller, id: NodeId, value: &File, flags: Flags) -> Result<()> {
         self.may_access(&who.credentials(), id, value, os::stat(value)?, flags.wants())
     }
 
-    /// The same for a caller that is identified already, and a `value` with the attributes `attr`.
+    /// Like `may_use`, when the caller's credentials and the attributes of `value` are known already.
     pub(crate) fn may_access(
         &self,
         who: &Credentials,
@@ -135,7 +135,6 @@ impl AccessControl {
         require(who, wants, &attr, acl)
     }
 
-    /// Makes a directory for thread `tid`.
     pub(crate) fn make_dir(&self, new: &NewOwner, tid: u32, at: &EntryName) -> Result<NodeId> {
         let mode = new.owner.mode | new.inherited_bits;
         let owner = Owner { mode: mode | self.group_bits(at.dir, mode)?, ..new.owner };

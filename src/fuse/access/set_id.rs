@@ -1,5 +1,5 @@
-//! Set-id bits, which a change of the content takes away unless root makes it. The kernel leaves that to the filesystem, and the
-//! daemon's own changes are root's. Where the kernel writes by itself nobody is asked, so there the open for writing counts.
+//! Clears set-id bits when a user other than root changes a file. The kernel leaves that to the daemon, whose own writes
+//! keep the bits. With passthrough the daemon sees no writes, so it clears them at the open for writing.
 
 use std::fs::File;
 
@@ -7,15 +7,15 @@ use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::os;
 
-/// What is left of the mode of a file of group `gid` once the content was changed by this caller. Set-group-id without
-/// execution is no privilege among members.
+/// The mode that a file of group `gid` keeps after this caller changes its content. Set-group-id without group execute
+/// permission grants no privilege, so it stays if the caller is in the group.
 pub(crate) fn changed_by(who: Caller, mode: u32, gid: u32) -> u32 {
     let group = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
     let stays = mode & (libc::S_ISUID | libc::S_ISGID) == 0 || who.with_host_ids().uid == 0;
     if stays { mode } else { shared_by(who, mode, gid) & !(libc::S_ISUID | group) }
 }
 
-/// What is left of it once this caller has set an ACL: who is not of the file's group gives nobody its privileges.
+/// The mode that a file keeps after this caller sets an ACL. Set-group-id stays only for root and members of `gid`.
 pub(crate) fn shared_by(who: Caller, mode: u32, gid: u32) -> u32 {
     if mode & libc::S_ISGID == 0 || who.with_host_ids().uid == 0 || who.credentials().is_member(gid) {
         mode
@@ -24,7 +24,7 @@ pub(crate) fn shared_by(who: Caller, mode: u32, gid: u32) -> u32 {
     }
 }
 
-/// Takes them from a file whose content this caller changes.
+/// Clears the set-id bits of a file whose content this caller changes.
 pub(crate) fn drop_from(who: Caller, file: &File) -> Result<()> {
     if who.uid == 0 {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The two ways to a retention: the attribute `user.fencefs.retain` of one file, and the ioctl on `by-key` for a whole prompt.
+//! Retains keys: one through the attribute `user.fencefs.retain`, or all keys of a prompt through an ioctl on `by-key`.
 
 use super::AttributeEditor;
 use crate::control::permission::read_only;
@@ -37,7 +37,7 @@ impl AttributeEditor {
     /// `FENCEFS_IOC_RETAIN` on the directory `by_key`. Returns the argument with the results.
     pub(crate) fn retain_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
         let batch = RetainBatch::parse(argument)?;
-        // Engines make this call too often to read the table of mounts each time.
+        // Engines make this call too often to read /proc's mount table each time.
         if self.access.began_read_only() && self.access.is_read_only() {
             return Err(read_only());
         }
@@ -45,7 +45,7 @@ impl AttributeEditor {
         let caller = BatchCaller::new(who, tenant);
         let mut errno = 0;
         Ok(batch.answer(batch.keys.iter().map(|key| {
-            // A prompt's later keys are useless without the one that did not fit.
+            // After EDQUOT the rest is skipped, since a prompt's later keys are useless without the one that did not fit.
             if errno != libc::EDQUOT {
                 errno = match repeat(|| self.retain_key(&caller, key, batch.seconds)) {
                     Ok(()) => 0,
@@ -58,7 +58,7 @@ impl AttributeEditor {
         })))
     }
 
-    /// Needs the permissions that the kernel asks of whoever sets the attribute.
+    /// Retains one key of a batch. The caller needs the same permissions as for setting the attribute.
     fn retain_key(&self, caller: &BatchCaller, key: &[u8], seconds: u32) -> Result<()> {
         let who = caller.who;
         let id = self.access.node_in_batch(caller, key)?;
@@ -71,7 +71,7 @@ impl AttributeEditor {
         }
         require(&caller.credentials, WRITE, &attr, self.access.access_list(who, id)?)?;
         self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
-        // The short way notes the caller as a reader. If it fails, the next touch reads the record instead.
+        // This call only caches that the caller may read the key. If it fails, the next touch checks the record instead.
         if seconds > 0
             && let Err(e) = self.prolong_retention(caller, id, 0)
         {
@@ -80,15 +80,15 @@ impl AttributeEditor {
         Ok(())
     }
 
-    /// The short way for a key that is retained already, as most keys of a chat's next turn are. Returns whether
-    /// nothing is left to do: a value that is being written under the key's name needs the deadline too.
+    /// The fast path for a key that is retained already, as most keys of a chat's next turn are. Returns `false` if the
+    /// slow path is needed, for example because a value that is staged under the key's name needs the deadline too.
     fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
         let is_plain = || self.view.written_for(id).is_empty();
         let may_write = |file: &_, attr| {
             if self.access.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
                 return self.access.may_access(&caller.credentials, id, file, attr, WRITE);
             }
-            // A chat's turn also touches its keys, which then needs no second look at their records.
+            // The client also touches these keys. Caching its read permission saves reading their records again for that.
             self.lifetimes.set_known_reader(id, Some(&caller.credentials));
             Ok(())
         };

@@ -44,7 +44,7 @@ use crate::store::{NodeId, SetAttr};
 /// How long a SETATTR waits for the kernel to forget an entry.
 const FORGET_WAIT: Duration = Duration::from_secs(1);
 
-/// A change of nothing.
+/// A SETATTR that changes no attribute.
 pub(super) const UNCHANGED: SetAttr =
     SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Keep };
 
@@ -64,14 +64,15 @@ impl AttributeEditor {
         }
         let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
-            // `> control` truncates first; that means nothing to a stream.
+            // A shell's `> control` truncates the control file first. The file is a stream, so that is ignored.
             Inode::Virtual(v) if size.is_some() && v.is_control() => {
                 return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v));
             }
             Inode::Virtual(_) => return reply.error(Errno::EPERM),
         };
         let run = move |editor: &Arc<Self>, _: &_| {
-            // A time in the past may end the key's time to live: it was changed all the same.
+            // An mtime in the past may expire the key at once. The call must still succeed, so keep attributes to reply
+            // with.
             let before = if set.mtime == SetTime::Keep { None } else { editor.view.attr_of(id, who).ok() };
             size.map_or(Ok(()), |size| editor.set_size(who, id, fh, size))?;
             editor.change_key(who, id, |id| editor.set_attributes(who, id, &set))?;
@@ -97,8 +98,8 @@ impl AttributeEditor {
                 },
             );
         };
-        // A value that is cut may have to be read: all of it before, or what is left for its checksum. One that is being written
-        // may be on its way into place.
+        // A truncation is slow if it must read the value, to verify it first or to compute the new checksum. It is also
+        // slow for a staged value, which may be in the middle of its publication.
         let reads = || {
             self.reader.keeps_checksums()
                 || self.reader.verifies_first(id)
@@ -107,7 +108,7 @@ impl AttributeEditor {
         };
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.view.unpublished(who, id).is_some()));
         let is_slow = cuts || self.records.is_attached(id) || self.reader.is_cold(id);
-        // The last close of an overwrite changes its directory's times.
+        // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
         let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.scheduler.closing_at(id, None) };
         self.scheduler.schedule_on_node(
             self,
@@ -131,7 +132,7 @@ impl AttributeEditor {
         })
     }
 
-    /// Sets the length of a file, which takes its set-id bits unless root does it.
+    /// Sets the length of a file, and clears its set-id bits unless the caller is root.
     pub(crate) fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         self.resize(who, id, fh, size)?;
         if who.uid == 0 {
@@ -157,7 +158,7 @@ impl AttributeEditor {
         }
         self.opens.node(id).inspect(|open| open.note_edit());
         match self.view.subject_to_change(who, id)? {
-            // A publication notes the length, and a caller by path has nothing open that would settle it later.
+            // Publishing records the length, and no close follows to correct it. So the two must not overlap.
             Subject::Staged(writing) => writing
                 .unless_published(|_| resize(&writing))
                 .unwrap_or_else(|| self.editor.truncate(writing.node, size)),
@@ -191,7 +192,7 @@ impl AttributeEditor {
         };
         self.access.note_closing_directory(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
-            // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
+            // The disk clears set-id bits by root's rules. Set-group-id must also go if the caller is not in the group.
             let attr = self.view.attr_of(id, who)?.attr;
             let mode = u32::from(attr.perm);
             let is_taken =
@@ -238,7 +239,6 @@ impl AttributeEditor {
     }
 }
 
-/// A time of SETATTR.
 pub(crate) fn set_time(t: Option<TimeOrNow>) -> SetTime {
     match t {
         None => SetTime::Keep,

@@ -1,4 +1,4 @@
-//! Carries a change over to the other files that count as the same one (`node_view/subject.rs`).
+//! Copies a change of attributes between a key's old, current and staged values (`node_view/subject.rs`).
 
 use std::fs::File;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::store::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 impl AttributeEditor {
-    /// Changes an attribute of a key through an inode that may have been overwritten: on ext4 it is the key's all the same.
+    /// Applies `change` to the key of inode `id`. If `id` was overwritten, the key's current value gets it, as on ext4.
     pub(super) fn change_key(
         &self,
         who: Caller,
@@ -21,15 +21,15 @@ impl AttributeEditor {
     ) -> Result<()> {
         let at = self.view.key_of(who, id);
         let done = change(at);
-        // An overwrite that has read the attributes before this change is linked by the time this returns.
+        // A concurrent overwrite may have copied the attributes before this change. Wait until it is published.
         self.attributes.wait_for_publication(at);
-        // What was changed may be the old value alone.
+        // If the key has a new value by now, the change may have reached only the old one, and must be repeated.
         if self.view.key_of(who, id) != at
             && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
         {
             return Err(Error::raced());
         }
-        // Whoever has the old inode, or is still led to it by the kernel, sees the same there.
+        // Change the overwritten inode too, since programs may have it open or still reach it through a cached entry.
         if at != id
             && done.is_ok()
             && let Err(e) = change(id)
@@ -39,7 +39,7 @@ impl AttributeEditor {
         done
     }
 
-    /// Sets or removes an attribute of a file that is no record.
+    /// Sets or removes an extended attribute of a staged file.
     fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {
             Some(value) => self.attributes.write_attribute(to, (name, value), XattrMode::Set),
@@ -47,7 +47,7 @@ impl AttributeEditor {
         }
     }
 
-    /// Follows up a change of one attribute. A writer's change stays its own through the publication; a key's goes to its staged values.
+    /// Copies a changed attribute of a key to its staged values. A writer's change to its own staged value is not copied.
     pub(super) fn share_attribute(
         &self,
         who: Caller,
@@ -67,7 +67,7 @@ impl AttributeEditor {
 
     /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
     pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
-        // The store does not learn of a change of the ACL.
+        // The store does not notice a change of the ACL, so clear its cached read permission here.
         self.lifetimes.set_known_reader(id, None);
         let own = self.view.unpublished(who, id);
         let written = self.view.written_for(own.as_ref().map_or(id, |own| own.node));

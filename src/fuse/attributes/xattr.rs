@@ -1,7 +1,7 @@
-//! Extended attributes: the user's own, what fencefs tells of a key, and POSIX ACLs.
+//! Extended attributes: the user's own, those that fencefs provides for a key, and POSIX ACLs.
 //!
-//! `user.fencefs.*` is the project's and never listed: `digest`, `tenant`, `epoch`, `path`, `pin` and `retain` are answered from the
-//! index, `ttl` from the record.
+//! The names `user.fencefs.*` are reserved, and never listed. `digest`, `tenant`, `epoch`, `path`, `pin` and `retain` are
+//! answered from the index, and `ttl` from the record.
 //!
 //! # Extended attributes (docs/reference/files.md)
 //!
@@ -53,7 +53,7 @@ const RETAIN: &str = "user.fencefs.retain";
 const ACL_ACCESS: &str = "system.posix_acl_access";
 const ACL_DEFAULT: &str = "system.posix_acl_default";
 
-/// The kind of an attribute, for the stand-in's table.
+/// Classifies an attribute for `control/stand_in.rs`, which says what a stand-in does with each kind.
 pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> Attribute {
     match name.to_str().unwrap_or_default() {
         PIN => Attribute::Pin,
@@ -112,7 +112,7 @@ impl AttributeEditor {
         let run = move |editor: &Arc<Self>, _: &_| {
             name.as_ref().map_or_else(|| editor.xattr_names(who, id), |name| editor.xattr(who, id, name))
         };
-        // The record of a directory may have to be made first.
+        // This may wait for the disk, since a directory's record may have to be created first.
         self.scheduler.schedule_on_node(
             self,
             who,
@@ -201,7 +201,6 @@ impl AttributeEditor {
         Ok(shown.flat_map(|name| name.bytes().chain([0])).collect())
     }
 
-    /// SETXATTR.
     pub(crate) fn setxattr(
         &self,
         who: Caller,
@@ -227,7 +226,7 @@ impl AttributeEditor {
             "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
             PIN => {
                 let pinned = parse_switch(name, value)?;
-                // Before the change, which a publication would otherwise replace by the key's pin.
+                // Remove the staged values' own pins first. Otherwise their publication would undo this change.
                 self.share_attribute(who, id, PIN, None)?;
                 let Subject::Staged(writing) = subject else {
                     return self.attributes.set_pinned(id, pinned);
@@ -250,7 +249,6 @@ impl AttributeEditor {
         }
     }
 
-    /// REMOVEXATTR.
     pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
         let subject = self.view.subject_to_change(who, id)?;
         let name = std::str::from_utf8(name).map_err(|_| unset())?;
@@ -268,7 +266,7 @@ impl AttributeEditor {
         }
     }
 
-    /// Changes the record of a key, under its tenant's fence; `None` if the node has no record.
+    /// Runs `change` on a key's record while a lease keeps removals waiting. `None` if the node has no record.
     fn change_record<T>(&self, id: NodeId, change: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
         if self.is_top(id) {
             return Ok(None);
@@ -288,7 +286,7 @@ impl AttributeEditor {
         mode: XattrMode,
     ) -> Result<()> {
         let write = |file: &_| {
-            // Its publication counts the space.
+            // Keep room for the record's own metadata. The attribute's space is counted when the file is published.
             self.writer.hold_room_for_record(id, file)?;
             self.attributes.write_attribute(file, (name, value), mode)
         };
@@ -300,7 +298,7 @@ impl AttributeEditor {
         })
     }
 
-    /// Removes an attribute; whether it was there.
+    /// Removes an attribute, and returns whether it existed.
     fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
         let of_record = || self.attributes.change_attributes(id, |file| os::xattr_remove(file, name));
         match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
@@ -318,13 +316,13 @@ impl AttributeEditor {
             _ if acl.is_trivial() && !self.is_top(id) => drop(self.remove_kept(id, subject, KEPT_ACCESS)?),
             _ => self.write_kept(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
         }
-        // The mode shows the ACL's owner, mask and others.
+        // The mode's permission bits must mirror the ACL's entries for the owner, the mask and others.
         let attr = os::stat(&*self.view.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
         let mode = set_id::shared_by(who, attr.mode, attr.gid) & 0o7000 | acl.to_mode_bits();
         self.set_attributes(who, id, &SetAttr { mode: Some(mode), ..UNCHANGED })
     }
 
-    /// Sets how long a key lives, 0 for as long as its tenant's do; whether it had a time of its own.
+    /// Sets a key's own time to live, or with 0 goes back to its tenant's. Returns whether the key had its own before.
     fn set_ttl(&self, who: Caller, id: NodeId, subject: Subject, seconds: u64) -> Result<bool> {
         let seconds = Some(seconds).filter(|seconds| *seconds > 0);
         let had = subject.change_attribute(TTL, |file| self.lifetimes.set_ttl_of(file, seconds));
@@ -333,7 +331,7 @@ impl AttributeEditor {
         self.share_attribute(who, id, TTL, text.as_deref().map(str::as_bytes)).map(|()| had)
     }
 
-    /// A writer says under which epoch it took its work: if the tenant has moved on, its close fails.
+    /// Notes the epoch in which a writer began its work. Its close fails if a removal has changed the tenant's epoch since.
     fn expect_epoch(&self, id: NodeId, subject: Subject, value: &[u8]) -> Result<()> {
         let epoch = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok()).map(Epoch);
         let epoch =
@@ -345,7 +343,7 @@ impl AttributeEditor {
                 Ok(())
             }
             Subject::Staged(writing) => self.tree.require_epoch(&writing.home, epoch),
-            // What is edited in place is visible as it happens: its writer is refused before it has done anything.
+            // An in-place edit is visible at once, so the epoch is checked now, before the first write.
             _ => {
                 let open =
                     self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?;

@@ -2,9 +2,9 @@
 //! It owns the descriptors of the added loops.
 //! It calls no other room.
 //!
-//! An event loop serves one request after another, and most of them touch the disk. One that hangs would keep the mount
-//! from answering anybody, even from memory. So the timer checks each second whether a loop is free. If none is, and no request has
-//! come through since the last check, it starts another loop on the same connection. An added loop stays: it costs a descriptor and a stack.
+//! An event loop serves one request after another, and most requests touch the disk. A hung loop could keep the mount from
+//! answering even from memory. So a timer checks each second whether a loop is free. If none is, and no request was served
+//! since the last check, it starts another loop. Added loops stay, and each costs a descriptor and a stack.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
@@ -21,22 +21,22 @@ use crate::sync::spawn;
 use crate::workers::busy_poll::has_unread_request;
 use crate::workers::{Workers, proc_task};
 
-/// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
+/// The time between two checks for a free loop. One request on a merely busy disk takes less than this.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The most event loops that are added to those of the start.
+/// The most event loops that are added after the start.
 const MOST_ADDED: usize = 64;
 
-/// The event loops that a mount starts.
+/// How many event loops a mount starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Loops {
     pub(super) all: usize,
-    /// So many never stand by (`workers/standby.rs`).
+    /// This many loops always read requests. The others may wait in standby (`workers/standby.rs`).
     pub(super) least: usize,
 }
 
 impl Loops {
-    /// `wanted` is `--event-loops`. Where the daemon `copies` every byte, several loops pay for a single client too.
+    /// `wanted` is `--event-loops`. If the daemon `copies` all data (no passthrough), even one client needs several loops.
     pub(super) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> Loops {
         let least = if copies { processors.clamp(2, 4) } else { 1 };
         // The clients need processors too, and beyond 16 loops the locks are the limit.
@@ -45,7 +45,7 @@ impl Loops {
     }
 }
 
-/// The event loops that were added to those of the start.
+/// The event loops that were added after the start.
 pub(super) struct EventLoops {
     /// The descriptors that added event loops read from.
     added: parking_lot::Mutex<Vec<Number>>,
@@ -66,13 +66,12 @@ impl EventLoops {
         })
     }
 
-    /// The descriptors that added event loops read from.
     pub(super) fn added(&self) -> Vec<Number> {
         self.added.lock().clone()
     }
 }
 
-/// Starts the checks. They end with the mount. `handlers` makes what a new loop calls, for as long as the mount serves.
+/// Starts the periodic check for a free loop. `handlers` makes a new loop's filesystem, or `None` once the mount is gone.
 pub(super) fn start<F: Filesystem>(
     event_loops: &Arc<EventLoops>,
     handlers: impl Fn() -> Option<F> + Send + 'static,
@@ -90,12 +89,12 @@ pub(super) fn start<F: Filesystem>(
             event_loops.opens.processes.forget_writers();
         }
         crate::os::direct::free_unused_buffers(Instant::now());
-        // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
+        // Do not read /proc for an idle mount. During a hand-over, the loops stop on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
         let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_free(&event_loops);
         if is_busy && was_busy && served == before && event_loops.added.lock().len() < MOST_ADDED {
             log::warn!("every event loop waits for the disk: one more is started");
-            // Or the next change would hold the new loop, and each waiting client would cost another second.
+            // Send changes to the pool for a while. Otherwise the next would block the new loop, and cost another second.
             event_loops.workers.pace().note_wait();
             if let Err(e) = add_loop(&event_loops, handlers()?, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");
@@ -106,13 +105,13 @@ pub(super) fn start<F: Filesystem>(
     });
 }
 
-/// Whether an event loop is free or will be once it has a processor, or there is none any more.
+/// Whether some event loop is free or waits only for a processor. Also true if all loops have ended.
 fn is_any_free(event_loops: &EventLoops) -> bool {
     let loops = proc_task::event_loops();
     loops.is_empty() || loops.iter().any(|one| event_loops.workers.standby().has(one) || !one.is_held_up())
 }
 
-/// The library wants to be greeted as by the kernel, which has done that once.
+/// Starts one more event loop. A fuser session needs an INIT, which the kernel sends only once, so a socket fakes it.
 fn add_loop(
     event_loops: &EventLoops,
     handlers: impl Filesystem,
@@ -134,7 +133,7 @@ fn add_loop(
     })
 }
 
-/// An INIT: length, operation, number, inode, user, group, process, padding; version, read-ahead, flags, nothing.
+/// A fake INIT. It sets the header's length, opcode and unique id, and the body's version (7.31) and read-ahead.
 fn greeting() -> [u8; 104] {
     let mut message = [0; 104];
     let numbers = [(0, 104_u32), (4, 26), (8, 1), (40, 7), (44, 31), (48, 1 << 17)];

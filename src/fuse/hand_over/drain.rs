@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The first turn, which suffices for quick puts. A file that stays open for good costs other opens no more than this.
+/// The length of the first turn, which suffices for quick puts. A file that never closes delays opens only this long.
 const FIRST_TURN: Duration = Duration::from_millis(250);
-/// Each further turn but the last.
+/// The length of each further turn, except the last.
 const TURN: Duration = Duration::from_millis(1250);
 
 /// Identifies something that is open, and that no other daemon can serve.
@@ -29,19 +29,19 @@ pub(super) type OpenFiles = HashMap<OpenId, u32>;
 /// One period in which the gate is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Turn {
-    /// Until then, the gate admits the opens that an awaited file may depend on. It cannot do so throughout, because a
-    /// thread may always open its next file before its last one is closed.
+    /// Until this time, the gate admits opens that an awaited file's close may depend on. It must stop before the turn
+    /// ends, because a thread that always opens its next file before closing the last one would never be done.
     pub(super) admits_until: Instant,
     pub(super) until: Instant,
 }
 
 /// The deadlines of one hand-over.
 pub(super) struct Drain {
-    /// The time that each file gets.
+    /// How long each file is awaited.
     wait: Duration,
     /// When the last turn begins.
     last_turn_at: Instant,
-    /// From then on no file is awaited, however young.
+    /// After this time no file is awaited, however recently it was opened.
     end: Instant,
     has_had_turn: bool,
     deadlines: HashMap<OpenId, Instant>,
@@ -58,7 +58,7 @@ impl Drain {
         }
     }
 
-    /// Returns those of the `open` files whose time is not over. A file's time begins at the first call that names it.
+    /// Returns the `open` files whose deadline has not passed. A file gets its deadline when it is first seen here.
     pub(super) fn awaited(&mut self, mut open: OpenFiles, now: Instant) -> OpenFiles {
         self.deadlines.retain(|id, _| open.contains_key(id));
         let deadline = self.end.min(now + self.wait);

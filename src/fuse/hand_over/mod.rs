@@ -3,11 +3,11 @@
 //! It opens and closes the gate, and owns no other state.
 //! It may call the rooms `EventLoops`, `RecordLender` and `VirtualFiles`.
 //!
-//! First the *gate* is closed (`takeover/gate.rs`): new opens are taken and not answered, until each file that only this daemon can
-//! serve is closed or has had its time (`drain.rs`). Then the event loops are led away from the kernel: their descriptor becomes a socket, from which each gets one
-//! message that has it *rest*; a loop that already waits in the kernel takes a request of ours before. What they had taken
-//! is answered through the socket, from which a thread forwards it. At the end the kernel is told to ask again whatever has no answer, and
-//! keeps it for the next daemon. Before Linux 6.9 it cannot: the held opens then get ESTALE, and their retries reach the next daemon.
+//! First the *gate* is closed (`takeover/gate.rs`): new opens are held until each file that only this daemon can serve is
+//! closed or overdue (`drain.rs`). Then the event loops' descriptor is replaced by a socket, from which each loop reads a
+//! message that makes it *rest* (stop reading). A loop that is blocked in the kernel is woken by a statx first. A thread
+//! forwards late replies from the socket to the kernel. At last the kernel is told to resend all unanswered requests, for
+//! the next daemon. Before Linux 6.9 it cannot, so the held opens get ESTALE and their retries reach that daemon.
 //!
 //! INVARIANT: no step waits for anything that may depend on a request which is held at the gate, or left unread.
 
@@ -51,41 +51,41 @@ use crate::workers::Workers;
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
 /// How long to wait for each open file that the next daemon cannot serve.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
-/// The same for the stand-in of a store that is being opened, since every hit waits for its end.
+/// `DRAIN_WAIT` for an interim daemon. It is shorter, since no stored key can be read until that daemon has left.
 const INTERIM_DRAIN_WAIT: Duration = Duration::from_secs(1);
-/// How often the files are looked at while the gate is open. It stays open at least so long.
+/// How often the awaited files are checked while the gate is open. The gate stays open at least this long.
 const OPEN_POLL: Duration = Duration::from_millis(50);
-/// The same while it is closed.
+/// How often the awaited files are checked while the gate is closed.
 const CLOSED_POLL: Duration = Duration::from_millis(1);
 /// How long invalidations get once the event loops rest. One that takes longer may need a lock that is held for an unread
 /// request, and the next daemon has the kernel forget every entry anyway.
 const INVALIDATION_WAIT: Duration = Duration::from_millis(50);
-/// How long what is under way may take.
+/// How long to wait for running jobs to finish, and for the event loops to rest.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 /// How long the hand-over waits for the kernel to drop its unused entries.
 const DROP_WAIT: Duration = Duration::from_secs(20);
-/// More than any answer.
+/// An upper bound on the size of a FUSE reply.
 const MOST_ANSWER_BYTES: usize = (1 << 20) + 4096;
 /// The message that ends the thread which forwards answers. No answer looks like it.
 const END: &[u8] = b"end";
 
-/// A test that makes sure itself that its clients have come back can do without this wait.
+/// Returns `LEAST_SERVICE`. A test can skip this wait, if it makes sure itself that its clients have retried.
 fn least_service() -> Duration {
     fail::fail_point!("release.at_once", |_| Duration::ZERO);
     LEAST_SERVICE
 }
 
-/// The number of requests that can have left a large cache. The kernel drops that of fewer in a fraction of a second.
+/// After this many requests the kernel's cache may be large. A smaller cache is dropped in a fraction of a second.
 fn many_requests() -> u64 {
     fail::fail_point!("release.large_cache", |_| 0);
     100_000
 }
 
-/// What is needed to let go.
+/// Everything that a daemon needs to let go of its connection in a hand-over.
 #[derive(Clone)]
 pub(super) struct ReleasePlan {
     hand_over: Weak<HandOver>,
-    /// What the event loops read from.
+    /// The descriptor that the event loops read from.
     read: Number,
     kernel: Arc<OwnedFd>,
     loops: usize,
@@ -103,13 +103,13 @@ impl ReleasePlan {
         })
     }
 
-    /// When this returns no event loop reads from the kernel any more, all that was done is answered, and all that was not
-    /// is asked again. An error: the mount goes on as before.
+    /// Lets go of the connection. Afterwards no event loop reads from the kernel, finished requests are answered, and the
+    /// others go to the next daemon. After an error, this daemon goes on serving.
     pub(super) fn let_go(&self, mountpoint: &Path, connection: u32) -> Result<()> {
         let Some(hand_over) = self.hand_over.upgrade() else { return Ok(()) };
-        // Who was sent back to look its path up again comes back, and is sent back once only.
+        // The kernel retries a call only once, so let the calls that got ESTALE in the last hand-over finish first.
         std::thread::sleep(least_service().saturating_sub(self.begun.elapsed()));
-        // Through this the loops are led away. It is opened while they still answer.
+        // A statx on this descriptor later wakes the blocked loops. It must be opened while they still answer.
         let root = rustix::fs::openat(CWD, mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
             .map_err(|e| Error::os(format!("cannot open {}", mountpoint.display()), e))?;
         if number_of(&root) != Ok(connection) {
@@ -143,7 +143,7 @@ impl ReleasePlan {
             hand_over.gate.open();
             done?;
             hand_over.outwait(left, &mut drain);
-            // Calls would otherwise wait while the stop syncs all that was written meanwhile.
+            // Sync now, while the gate is open. Otherwise calls would wait while the daemon's stop syncs these writes.
             if let Err(e) = hand_over.horizon.sync_names() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
@@ -175,12 +175,12 @@ impl ReleasePlan {
         if let Err(e) = drop_unused_entries(self.kernel.as_fd(), mountpoint, connection, DROP_WAIT) {
             log::warn!("{e}; the first calls after the hand-over may be slow");
         }
-        // The pool may still be releasing those nodes.
+        // The pool may still be handling the FORGETs of the dropped entries.
         hand_over.workers.settle_pool(SETTLE_WAIT);
     }
 
-    /// Has all loops rest and all answers given; whether it stays so. What was opened at the last moment is a reason to
-    /// go back.
+    /// Makes all event loops rest, and forwards their last replies. Returns `false`, with the loops back at work, if they
+    /// do not all come to rest or if a file was opened at the last moment.
     fn divert_loops(
         &self,
         hand_over: &Arc<HandOver>,
@@ -189,7 +189,7 @@ impl ReleasePlan {
     ) -> Result<bool> {
         let failed = |e| Error::os("cannot create the socket for the hand-over", e);
         let (loops, answers) = UnixDatagram::pair().map_err(failed)?;
-        // More than anybody is allowed by default, for reads that are answered through it.
+        // READ replies pass through this socket, and exceed the system's default limit for its buffer.
         set_socket_send_buffer_size_force(&loops, MOST_ANSWER_BYTES).map_err(|e| failed(e.into()))?;
         let kernel = Arc::clone(&self.kernel);
         let told_to_rest = answers.try_clone().map_err(failed)?;
@@ -203,7 +203,7 @@ impl ReleasePlan {
         let rest = (0..all).try_for_each(|_| {
             told_to_rest.send(&message_to_rest()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
-            // One that nobody takes any more is the next daemon's, and ends with this process.
+            // This statx wakes a loop that is blocked in the kernel. If none reads it, it goes to the next daemon.
             spawn(LEAVE, move || {
                 if let Err(e) = rustix::fs::statx(&*root, "", ASKING, StatxFlags::TYPE) {
                     log::debug!("the request that wakes an event loop for the hand-over failed: {e}");
@@ -237,7 +237,7 @@ impl ReleasePlan {
         rest.map(|()| stays)
     }
 
-    /// Has the kernel look up again what it remembers, and ask again for whatever was taken and not answered, as far as it can.
+    /// Has the kernel expire all cached entries and resend all unanswered requests, as far as it supports that.
     fn ask_again(&self) -> Result<()> {
         if !kernel::lacks(Feature::Epoch) {
             notify::raise_epoch(self.kernel.as_fd())?;
@@ -248,7 +248,7 @@ impl ReleasePlan {
 
 const ASKING: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_FORCE_SYNC);
 
-/// Says whose work is lost: programs learn it at their next call alone, and some do not look.
+/// Logs the open files that the hand-over gave up on. Their programs learn of it only at their next call, if they check.
 fn tell_given_up(open: &[String], wait: Duration) {
     const NAMED: usize = 8;
     if open.is_empty() {
@@ -262,7 +262,7 @@ fn tell_given_up(open: &[String], wait: Duration) {
     );
 }
 
-/// A FORGET, which has no answer: length, operation, number, inode, user, group, process, padding; references.
+/// A fake FORGET of the inode [`REST`], which needs no reply. It sets only the header's length, opcode and inode.
 fn message_to_rest() -> [u8; 48] {
     let mut message = [0; 48];
     message[..4].copy_from_slice(&48_u32.to_ne_bytes());
@@ -271,7 +271,7 @@ fn message_to_rest() -> [u8; 48] {
     message
 }
 
-/// Hands answers on to the kernel, each as one message, until it is told to end.
+/// Forwards replies from the socket to the kernel, each as one message, until [`END`] arrives.
 fn forward_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
     let mut buffer = vec![0; MOST_ANSWER_BYTES];
     while let Ok(length) = answers.recv(&mut buffer)
@@ -339,8 +339,8 @@ impl HandOver {
         })
     }
 
-    /// The open files that no other daemon can serve, and whose time is not over: what is written, what the daemon copies,
-    /// and the files in `.fencefs`.
+    /// The open files that no other daemon can serve, and whose deadline has not passed: files that are being written,
+    /// files without passthrough, and the files in `.fencefs`.
     fn awaited_files(&self, drain: &mut Drain) -> OpenFiles {
         let mut open = OpenFiles::new();
         open.extend(self.opens.served_by_daemon().into_iter().map(|(fh, tid)| (OpenId::Value(fh), tid)));
@@ -364,8 +364,8 @@ impl HandOver {
         }
     }
 
-    /// Serves the held opens that may keep an awaited file from being closed: those of its own thread, and those that
-    /// hold a directory's lock while a close waits for an invalidation.
+    /// Serves the held opens that may keep an awaited file from being closed: those of the thread that opened the file, and
+    /// CREATEs, which hold a directory's lock, while a close waits for an invalidation.
     fn admit_needed_opens(&self, awaited: &OpenFiles) {
         let threads: HashSet<u32> = awaited.values().copied().filter(|tid| *tid != 0).collect();
         let needs_locks = self.cache.has_awaited_invalidations();

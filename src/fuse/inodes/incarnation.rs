@@ -1,7 +1,7 @@
-//! Numbers that the kernel keeps: of inodes and of open files, and which daemon of the connection gave them.
+//! Marks inode numbers and file handles with the daemon that gave them to the kernel.
 //!
-//! A connection may outlive its daemon (`fuse/takeover/`). What the kernel still has of an earlier one must never be
-//! taken for something of this one's, so each number has its daemon's in it.
+//! A connection may outlive its daemon (`fuse/takeover/`). A number that the kernel got from an earlier daemon must never
+//! be mistaken for one of this daemon's, so each number contains its daemon's *incarnation*.
 //!
 //! Seven bits tell 128 daemons apart, which make one *lap*. The kernel can keep a number for longer, as it does for a bind mount.
 //! So a later lap also flips the highest bits of a node's slot and of its generation, which a store does not reach. With 16 million
@@ -12,42 +12,42 @@ use crate::error::{Error, Kind};
 
 /// Bit of the inode numbers of virtual files.
 pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
-/// Where the daemon's number stands: below it is a slot and its generation, or a count of handles.
+/// The position of the daemon's number. The bits below it hold a node's slot and generation, or a count of handles.
 const SHIFT: u32 = 56;
 const MASK: u64 = Incarnation::LAST.0 << SHIFT;
 /// The highest bits that a lap flips. Only a node's number has bits of its own there.
 const LAP_MASK: u64 = 0x7f << 48;
 
-/// Which daemon of its connection this one is: the first is 0.
+/// The sequence number of a daemon among those that have served one connection. The first is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Incarnation(pub(in crate::fuse) u64);
 
 impl Incarnation {
-    /// The last one of the first lap. A supervisor up to version 0.4 can start no later one.
+    /// The last incarnation of the first lap. A supervisor up to version 0.4 can start no later one.
     pub const LAST: Incarnation = Incarnation(0x7f);
 
-    /// The one of this number in the first lap, if there can be one.
+    /// The incarnation with this number in the first lap. `None` if the number is too large.
     pub fn new(number: u8) -> Option<Self> {
         (u64::from(number) <= Self::LAST.0).then_some(Incarnation(number.into()))
     }
 
-    /// Its number within its lap.
+    /// The incarnation's number within its lap.
     pub fn number(self) -> u8 {
         (self.0 & Self::LAST.0) as u8
     }
 
-    /// The one after it in the first lap; none after the last.
+    /// The next incarnation in the first lap. `None` after the last.
     pub fn next(self) -> Option<Self> {
         Some(self.following()).filter(|next| next.is_in_first_lap())
     }
 
-    /// The one after it, in whichever lap.
+    /// The next incarnation, which may begin a new lap.
     pub(in crate::fuse) fn following(self) -> Self {
         Incarnation(self.0.wrapping_add(1))
     }
 
-    /// One for an interim daemon, if this one is the next to be given out. Other supervisors count only the regular daemons.
-    /// So it takes a number that those have passed, in a `random` lap whose slots are as far as can be from theirs.
+    /// An incarnation for an interim daemon, where `self` is the next regular one. Other supervisors count only regular
+    /// daemons, so this reuses a past number, in a `random` lap whose slots are as far as possible from the regular ones.
     pub(in crate::fuse) fn for_interim(self, random: u16) -> Self {
         let passed = self.0.saturating_sub(2);
         let lap = u64::from(random >> 1) << 8 | 0xff;
@@ -58,19 +58,19 @@ impl Incarnation {
         self.0 <= Self::LAST.0
     }
 
-    /// The bits that it flips in every number. The lap's bits are reversed, so that they begin at the top of each field.
+    /// The bits that this incarnation flips in every number. The lap's bits are reversed, to start at each field's top.
     fn flipped(self) -> u64 {
         let lap = u64::from(((self.0 >> 7) as u32).reverse_bits());
         u64::from(self.number()) << SHIFT | lap >> 9 << 32 | lap
     }
 
-    /// The number as this daemon gives it to the kernel.
+    /// Adds this daemon's mark to a number that is about to go to the kernel.
     pub(in crate::fuse) fn mark(self, number: u64) -> u64 {
         debug_assert!(number & MASK == 0, "{number:#x} has no room for the daemon's number");
         number ^ self.flipped()
     }
 
-    /// The handle, cookie or virtual file that this daemon gave; `None` for what an earlier one did.
+    /// Removes this daemon's mark from a handle, a cookie or a virtual inode. `None` if an earlier daemon gave the number.
     pub(in crate::fuse) fn unmark(self, number: u64) -> Option<u64> {
         self.unmark_node(number).filter(|number| number & LAP_MASK == 0)
     }
@@ -81,12 +81,12 @@ impl Incarnation {
     }
 }
 
-/// What a handle, a directory or a file of an earlier daemon's is.
+/// The ESTALE error for a handle, a readdir cookie or an inode that an earlier daemon gave out.
 pub(in crate::fuse) fn of_an_earlier_daemon() -> Error {
     Error::new(Kind::Stale, "the file was opened before the daemon restarted (open it again)")
 }
 
-/// The inode number by which a loop is told to rest: the kernel has no such inode.
+/// A FORGET of this inode number tells an event loop to rest during a hand-over. No real inode has it.
 pub(in crate::fuse) const REST: u64 = u64::MAX;
 
 #[cfg(test)]

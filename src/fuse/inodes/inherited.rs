@@ -1,12 +1,12 @@
-//! Numbers that an earlier daemon gave the kernel and that still count, as its [`super::journal`] has them.
+//! The inode numbers that an earlier daemon gave the kernel and that are still valid, read from its [`super::journal`].
 //!
-//! A directory keeps its number, so programs go on working in it. There may be millions, so each is *pending*
-//! until its first use, or until a background thread comes to it. It is then *adopted*, or *struck* if the
-//! store lacks it. A name is resolved before anything is made there, so a new directory never gets the number
+//! A directory keeps its number, so programs go on working in it. There may be millions, so each is *pending* until its
+//! first use, or until a background thread reaches it. It is then *adopted* (tied to its node), or *struck* (made invalid)
+//! if the store lacks it. A name is resolved before anything is created under it, so a new directory never gets the number
 //! of a deleted one.
 //!
-//! An open file has its attributes by its old number. Whoever opens it now gets another inode, because the
-//! old one is backed by what the old daemon gave the kernel.
+//! A file that was open still answers GETATTR under its old number. A new open gets another inode, because the old inode is
+//! tied to the old daemon's backing file.
 //!
 //! The order of locks is: the journal, the states, the store's index.
 
@@ -29,13 +29,13 @@ use crate::store::tree::KeyTree;
 use crate::store::{NodeId, ROOT};
 use crate::tables::SplitMap;
 
-/// Gets the parent and the name of an inherited directory that a request uses and the store lacks, and may
-/// make it. It runs on the request's thread with no lock held, perhaps on several threads at once.
+/// A callback that may create an inherited directory which a request uses and the store lacks. It gets the parent and the
+/// name. It runs on the request's thread with no lock held, perhaps on several threads at once.
 pub(crate) struct MakeDirectory(pub(crate) Box<Make>);
 
 type Make = dyn Fn(&StandInState, NodeId, &[u8]) + Send + Sync;
 
-// The exported `Takeover` holds one, and has both traits. A panic in the function ends the daemon.
+// The exported `Takeover` contains this type, and must keep both traits. A panic in the callback ends the daemon.
 impl std::panic::UnwindSafe for MakeDirectory {}
 impl std::panic::RefUnwindSafe for MakeDirectory {}
 
@@ -63,7 +63,7 @@ impl State {
     }
 }
 
-/// Why a directory is resolved. Only a request's use of it may make it.
+/// Why a directory is resolved. A missing directory may be created only when a request uses it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     Use,
@@ -81,7 +81,7 @@ struct States {
 
 tables!(States { by_position, adopted, unwritten });
 
-/// Numbers of earlier daemons', and what they stand for now.
+/// The inode numbers of earlier daemons, and the nodes that they stand for now.
 pub(in crate::fuse) struct InheritedInodes {
     stand_in_state: Arc<StandInState>,
     tree: Arc<KeyTree>,
@@ -90,20 +90,20 @@ pub(in crate::fuse) struct InheritedInodes {
     top: NodeId,
     pub(super) places: Places,
     states: RwLock<States>,
-    /// With this, what the store lacks stays pending, and is passed on to the next daemon.
+    /// If this is set, a directory that the store lacks stays pending, and is passed on to the next daemon.
     make_missing: Option<MakeDirectory>,
     files: HashMap<u64, NodeId>,
-    /// The open files that the store lacks, if they are passed on.
+    /// The open files that the store lacks. They are passed on to the next daemon if `make_missing` is set.
     pub(super) missing_files: Vec<(u64, JournalPlace<'static>)>,
-    /// The targets of unfinished moves of which only the next daemon's store can tell the outcome.
+    /// The targets of renames that a crash interrupted, where only the next daemon's store can tell whether they happened.
     pub(super) undecided_moves: Vec<(u64, JournalPlace<'static>)>,
-    /// Whose places in listings the earlier daemon gave, if it let go in order.
+    /// The incarnation that marked the earlier daemon's readdir cookies. `None` unless that daemon handed over cleanly.
     pub(in crate::fuse) cookies: Option<Incarnation>,
     /// Free names that directories were moved away from. The kernel may have missed the last move.
     pub(in crate::fuse) vacated: Vec<(NodeId, Box<[u8]>)>,
     /// The thread and the flags of each open that the earlier daemon sent into a retry.
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
-    /// The searches that a stand-in passes on, since only the store can judge them.
+    /// Who searched each directory. A stand-in passes this on, since only the real store knows the true permissions.
     pub(super) searches: Searches,
     pub(super) puts: UnfinishedPuts,
 }
@@ -112,7 +112,7 @@ tables!(InheritedInodes {
     places, states, files, missing_files, undecided_moves, vacated, refused_opens
 } except { stand_in_state, tree, removing, records, searches, puts });
 
-/// What stands at a place now.
+/// The node that now stands at `place`, which is a parent's inode number and an encoded name.
 fn find(records: &Records, top: NodeId, places: &Places, place: (u64, &str)) -> Option<NodeId> {
     path_to(places, place)?.iter().try_fold(top, |dir, name| records.child(dir, name))
 }
@@ -121,7 +121,7 @@ fn find(records: &Records, top: NodeId, places: &Places, place: (u64, &str)) -> 
 fn path_to(places: &Places, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u8>>> {
     let mut words = vec![word];
     while parent != ROOT.0 {
-        // A text that leads in a circle leads nowhere.
+        // A damaged journal may contain a cycle of parents.
         let at = places.of_number(parent).filter(|_| words.len() <= places.end() as usize)?;
         let (above, word) = places.place(at);
         words.push(word);
@@ -131,7 +131,7 @@ fn path_to(places: &Places, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u
 }
 
 impl InheritedInodes {
-    /// Reads what an earlier daemon has written down of a mount with the root `top`.
+    /// Reads `text`, an earlier daemon's journal of a mount whose root is `top`.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(in crate::fuse) fn read(
         store: &crate::store::Store,
@@ -143,7 +143,7 @@ impl InheritedInodes {
         let mut undecided_moves = Vec::new();
         for (number, target) in notes.moving {
             let Some(at) = places.of_number(number) else { continue };
-            // The daemon died in a move, which has taken place if the old name is free.
+            // The daemon died during a rename. The rename has taken place if the old name is free.
             match find(store.records(), top, &places, places.place(at)) {
                 Some(_) => {}
                 None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
@@ -196,7 +196,7 @@ impl InheritedInodes {
         known
     }
 
-    /// The directories that a stand-in has opened to a user whom the store does not admit.
+    /// The directories that a stand-in let some user search, although the store's permissions deny that to the user.
     fn closed_to(&self, searches: &Searches) -> HashSet<u64> {
         let stored = |number| {
             if number == ROOT.0 {
@@ -231,7 +231,7 @@ impl InheritedInodes {
         self.states.read().by_position[at as usize]
     }
 
-    /// Finds the node of a pending directory, and of those above it. No other function adopts one.
+    /// Finds the nodes of a pending directory and of its ancestors. No other function adopts a directory.
     fn resolve(&self, at: Position, cause: Cause) -> State {
         let mut chain = Vec::new();
         let mut next = at;
@@ -245,7 +245,7 @@ impl InheritedInodes {
                 break State::Adopted(self.top);
             }
             match self.places.of_number(parent) {
-                // A text that leads in a circle leads nowhere.
+                // A damaged journal may contain a cycle of parents.
                 Some(parent) if chain.len() <= self.places.end() as usize => next = parent,
                 _ => break State::Struck,
             }
@@ -282,7 +282,7 @@ impl InheritedInodes {
         find().map_or(missing, State::Adopted)
     }
 
-    /// Ends a directory's pending state, unless another thread has. Returns its state.
+    /// Adopts or strikes a pending directory, unless another thread has done so. Returns its state afterwards.
     fn settle(&self, at: Position, found: State) -> State {
         let mut states = self.states.write();
         let before = states.by_position[at as usize];
@@ -301,17 +301,17 @@ impl InheritedInodes {
         state
     }
 
-    /// The directory that a request means by a number.
+    /// The inherited directory that a request names by this inode number.
     pub(in crate::fuse) fn directory(&self, number: u64) -> Option<NodeId> {
         self.resolve(self.places.of_number(number)?, Cause::Use).node()
     }
 
-    /// Resolves a number ahead of its use.
+    /// Resolves an inherited directory's number before any request uses it. This never creates the directory.
     pub(in crate::fuse) fn adopt(&self, number: u64) -> Option<NodeId> {
         self.resolve(self.places.of_number(number)?, Cause::Check).node()
     }
 
-    /// Resolves the directory that stood under a name, if one did.
+    /// Resolves the inherited directory with this parent and name, if the journal lists one.
     pub(super) fn use_name(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.of_place((parent, &encode(name))) {
             self.resolve(at, Cause::Use);
@@ -326,7 +326,7 @@ impl InheritedInodes {
         self.places.of_number(number).is_some_and(|at| self.state(at) == State::Pending)
     }
 
-    /// The number that a directory has kept.
+    /// The inode number that a directory has inherited, if any.
     pub(in crate::fuse) fn number(&self, id: NodeId) -> Option<u64> {
         if self.has_pending() && self.records.is_directory(id) {
             self.adopt_node(id);
@@ -338,7 +338,7 @@ impl InheritedInodes {
         if self.places.end() == 0 { None } else { self.states.read().adopted.get(&id).copied() }
     }
 
-    /// Resolves the entry that has a directory's path, if there is one.
+    /// Resolves the journal's entry that has the path of the directory `id`, if there is one.
     fn adopt_node(&self, mut id: NodeId) -> Option<NodeId> {
         let mut names = Vec::new();
         let mut number = ROOT.0;
@@ -374,7 +374,7 @@ impl InheritedInodes {
         at.is_some_and(|at| self.state(at) == State::Adopted(id))
     }
 
-    /// Ends that, and returns whether it was so.
+    /// Notes that an adopted directory is deleted. Returns whether the journal listed it by its inherited number until now.
     pub(super) fn note_deleted(&self, id: NodeId) -> bool {
         let Some(at) = self.position_of(id) else { return false };
         let state = &mut self.states.write().by_position[at as usize];
@@ -388,7 +388,7 @@ impl InheritedInodes {
         }
     }
 
-    /// Strikes the directory that stood under a name, unless it still does.
+    /// Strikes the inherited directory with this parent and name, unless the store still has it there.
     pub(super) fn strike_name(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.of_place((parent, &encode(name))) {
             self.resolve(at, Cause::Check);
@@ -396,7 +396,7 @@ impl InheritedInodes {
         }
     }
 
-    /// Strikes the pending directories in some parents. Those below them then lead nowhere.
+    /// Strikes the pending directories whose parent's number `is_parent` accepts. Their descendants then fail to resolve.
     pub(super) fn strike_children(&self, is_parent: impl Fn(u64) -> bool) {
         for at in (0..self.places.end()).filter(|at| is_parent(self.places.place(*at).0)) {
             self.settle(at, State::Struck);
@@ -408,7 +408,7 @@ impl InheritedInodes {
         std::mem::take(&mut self.states.write().unwritten)
     }
 
-    /// The file that is open by this number.
+    /// The node of a file that was open under this inode number when the earlier daemon left.
     pub(in crate::fuse) fn file(&self, number: u64) -> Option<NodeId> {
         self.files.get(&number).copied()
     }

@@ -1,13 +1,13 @@
-//! What a daemon tells the next one of the numbers that the kernel has, written down as it happens: it may die at any moment.
+//! The journal tells the next daemon which inode numbers the kernel has. It is always current, since a daemon may crash.
 //!
-//! The file is in memory and belongs to who supervises. Each line is written so early that a number stands for the same directory or
-//! for none, wherever it ends: before the kernel gets a number, before and after a directory moves, and before anybody is told
-//! that one is gone. Open files are added at the end, by a daemon that lets go in order.
+//! It is a file in memory that the supervisor owns. Wherever a crash cuts it off, each number stands for the right
+//! directory or for none. So a line is written before the kernel gets a number, before and after a directory moves, and
+//! before a deletion is reported. Open files are added at the end, in a clean hand-over.
 //!
-//! If the kernel lacks the epoch, the number of every inode that it gets is written too: the next daemon invalidates them one by one.
+//! Without the FUSE epoch (before Linux 6.16), every inode is listed too, and the next daemon invalidates them one by one.
 //!
-//! When most lines are outdated, those that count are repeated at the end, a few with each change. The text then begins with the
-//! first of them.
+//! When most lines are outdated, a *rewrite* appends the valid ones again, a few with each change. The text then begins at
+//! the first repeated line.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -30,18 +30,18 @@ use crate::fuse::writes::EntryName;
 use crate::long_step::{LongStep, Phase};
 use crate::store::{NOWHERE, NodeId, User};
 
-/// The file begins with the place of the text in it. So a text is replaced whole or not at all.
+/// The file begins with the offset of its text. So one small write replaces the text atomically.
 const HEAD_BYTES: u64 = 8;
 /// Where the text begins at the earliest. Before it are the notes of `takeover/backing_notes.rs` and the page of `postponed.rs`.
 const TEXT_START: u64 = postponed::PAGE_END;
-/// Lines beyond those that count, from which on the text is written anew.
+/// A rewrite begins when the journal has this many lines more than twice its valid ones.
 const MOST_IDLE_LINES: usize = 4096;
 /// The lines that one step of a rewrite repeats. Look-ups wait meanwhile.
 const REPEATED_AT_ONCE: usize = 256;
 /// Most lines are shorter than this.
 const USUAL_LINE_BYTES: usize = 128;
 
-/// The file, and what is written in it.
+/// The journal's file, and the state of its text.
 #[derive(Debug)]
 pub(super) struct Journal {
     file: File,
@@ -50,9 +50,9 @@ pub(super) struct Journal {
     postponed: Postponed,
     /// The directories that this daemon has added to the inherited ones.
     directories: BTreeSet<NodeId>,
-    /// The nodes that the kernel has. `None` if it has the epoch.
+    /// The nodes that the kernel may have cached. `None` if the kernel supports the FUSE epoch, and so needs no list.
     cached: Option<BTreeSet<NodeId>>,
-    /// Directories that are changing their place. No line is repeated meanwhile, since it might name the old place.
+    /// How many directories are being renamed. No line is repeated meanwhile, since it might name the old place.
     moving: usize,
     pub(super) searches: Searches,
     rewrite: Option<Rewrite>,
@@ -62,10 +62,10 @@ pub(super) struct Journal {
 
 tables!(Journal { directories, cached, searches });
 
-/// How far the text has been written anew.
+/// The progress of a rewrite.
 #[derive(Debug, Clone, Copy)]
 struct Rewrite {
-    /// Where the new text begins. The old one counts until the new one is whole.
+    /// The offset of the new text. The old text stays valid until the new one is complete.
     begin: u64,
     /// The next inherited directory to repeat. These come first, so the oldest stay in front.
     inherited: Position,
@@ -76,7 +76,7 @@ struct Rewrite {
     put: u64,
 }
 
-/// The next nodes after `last`, which is advanced.
+/// Returns the next batch of nodes after `last`, and advances `last`.
 fn next_after(nodes: &BTreeSet<NodeId>, last: &mut NodeId) -> Vec<NodeId> {
     let after = nodes.range((Bound::Excluded(*last), Bound::Unbounded));
     after.take(REPEATED_AT_ONCE).copied().inspect(|id| *last = *id).collect()
@@ -90,12 +90,12 @@ fn text_of(lines: &[Line<'_>]) -> String {
     text
 }
 
-/// The text that an earlier daemon has left.
+/// Reads the journal that an earlier daemon has left, including its postponed lines.
 pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
     Ok(read_last(file, u64::MAX)? + &postponed::unwritten(file)?)
 }
 
-/// Whether the last daemon has let go in order.
+/// Whether the last daemon has ended its journal, as it does in a clean hand-over.
 pub(in crate::fuse) fn has_ended(file: &File) -> bool {
     read_last(file, 128).is_ok_and(|text| lines::cookies_of(&text).is_some())
 }
@@ -185,7 +185,6 @@ impl Journal {
 }
 
 impl Inodes {
-    /// Locks the journal, if there is one.
     pub(super) fn lock_journal(&self) -> Option<MutexGuard<'_, Journal>> {
         self.journal.as_ref().map(Mutex::lock)
     }
@@ -199,7 +198,7 @@ impl Inodes {
         self.place_of(id, true).map(|place| Line::At(self.number(id).0, place))
     }
 
-    /// Repeats the lines of some inherited directories.
+    /// Writes the lines of the inherited directories at `positions` again, as part of a rewrite.
     fn repeat_inherited(&self, journal: &mut Journal, positions: std::ops::Range<Position>) {
         let places = &self.inherited.places;
         let mut text = String::new();
@@ -222,7 +221,7 @@ impl Inodes {
         journal.write(&others);
     }
 
-    /// Begins or continues to write the text anew.
+    /// Begins a rewrite, or takes its next step.
     fn rewrite_some(&self, journal: &mut Journal) {
         let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
             journal.lines = 0;
@@ -245,7 +244,7 @@ impl Inodes {
             for id in nodes {
                 match self.tree.is_referred_to(id) {
                     true => lines.push(Line::Cached(self.number(id).0)),
-                    // A failed request gives its reference back to the store directly.
+                    // A failed request releases its reference without telling the journal, so the node is dropped here.
                     false => _ = cached.remove(&id),
                 }
             }
@@ -263,7 +262,7 @@ impl Inodes {
         }
     }
 
-    /// Takes a step in writing the text anew, if most of its lines are outdated. Whatever outdates a line must call this.
+    /// Takes one step of a rewrite, if most lines are outdated. Every function that outdates a line must call this.
     pub(super) fn shorten(&self, journal: &mut Journal) {
         let inherited = self.inherited.count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
@@ -276,7 +275,7 @@ impl Inodes {
         }
     }
 
-    /// Begins with what an earlier daemon knew.
+    /// Rewrites the whole journal at the start, so that it holds only what this daemon has inherited.
     pub(super) fn begin_journal(&self) {
         let Some(mut journal) = self.lock_journal() else { return };
         let step = LongStep::begin(Phase::Inheriting);
@@ -287,7 +286,7 @@ impl Inodes {
         }
     }
 
-    /// From now on notes every inode that the kernel gets. To be called before the first request.
+    /// Makes the journal list every inode that the kernel gets from now on. Call this before the first request.
     pub(in crate::fuse) fn journal_all_inodes(&self) {
         let Some(mut journal) = self.lock_journal() else { return };
         journal.cached = Some(BTreeSet::new());
@@ -310,7 +309,7 @@ impl Inodes {
         }
     }
 
-    /// Notes a node whose number the kernel is about to get, and which is counted as referred to.
+    /// Notes a node whose number the kernel is about to get. Its lookup count must have been raised already.
     pub(in crate::fuse) fn note_inode(&self, id: NodeId) {
         if !self.journals_all.load(Ordering::Acquire) {
             return;
@@ -344,7 +343,7 @@ impl Inodes {
         }
     }
 
-    /// Notes that nodes are gone, before somebody makes others in their places.
+    /// Notes that nodes are deleted. Call this before other nodes can be created under their names.
     pub(in crate::fuse) fn note_gone(&self, nodes: &[NodeId]) {
         if let Some(mut journal) = self.lock_journal() {
             nodes.iter().for_each(|id| self.strike(&mut journal, *id));
@@ -360,7 +359,7 @@ impl Inodes {
         }
     }
 
-    /// Gives back references to a node, which the kernel had.
+    /// Lowers a node's lookup count by `references`, and drops the node from the journal when none is left.
     pub(in crate::fuse) fn release(&self, id: NodeId, references: u64) {
         let lists_node = |journal: &Journal| journal.cached.is_some() || journal.directories.contains(&id);
         let mut journal = self.lock_journal().filter(|journal| lists_node(journal));
@@ -376,7 +375,7 @@ impl Inodes {
         }
     }
 
-    /// Moves a node to a name.
+    /// Runs `change`, which renames a node to `to`, and notes the move in the journal before and after.
     pub(in crate::fuse) fn move_node(
         &self,
         id: NodeId,
@@ -392,8 +391,8 @@ impl Inodes {
         self.change_place(id, |number| Line::Moving(number, place()), change)
     }
 
-    /// Exchanges two nodes. Both names exist before and after, so a daemon that takes over in between could not tell which
-    /// is which: until the exchange is noted, their numbers stand for nothing.
+    /// Runs `change`, which exchanges two nodes. Both names exist before and after, so after a crash in between the next
+    /// daemon could not tell which is which. The journal therefore lists both numbers as gone until the exchange has ended.
     pub(in crate::fuse) fn exchange_nodes(
         &self,
         [a, b]: [NodeId; 2],
@@ -402,7 +401,7 @@ impl Inodes {
         self.change_place(a, Line::Gone, || self.change_place(b, Line::Gone, change))
     }
 
-    /// Notes `meanwhile` of a directory's number, makes the change, and notes where the directory is then.
+    /// Writes the line `meanwhile` for a listed directory, runs `change`, and then writes the directory's new place.
     fn change_place(
         &self,
         id: NodeId,
@@ -425,7 +424,7 @@ impl Inodes {
         changed
     }
 
-    /// Adds the files that are open, with the directories above them: the mount is another daemon's then.
+    /// Ends the journal at a clean hand-over, after adding the open files and the directories above them.
     pub(in crate::fuse) fn end_journal(&self, open: Vec<NodeId>) {
         let Some(journal) = &self.journal else { return };
         let own = open.into_iter().map(|id| (self.number(id).0, id));
@@ -483,7 +482,7 @@ mod tests {
                 journal.write(&[Line::Gone(8)]);
                 assert_eq!(read(&file).unwrap(), format!("x {n}\nx 7\nx 8\n"));
             }
-            // What is not whole yet does not count.
+            // The journal must cope with a last line that a crash has cut off.
             journal.append("x 1");
         }
         assert!(rustix::fs::fstat(&file).unwrap().st_blocks * 512 <= 3 * 4096, "it takes no room");

@@ -9,7 +9,7 @@ use super::unfinished::{Move, Put};
 use crate::percent::encode;
 use crate::store::User;
 
-/// Where a number stands: below another number, under a name.
+/// The place of an inode in the tree: its parent's inode number and its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct JournalPlace<'a> {
     pub(super) is_directory: bool,
@@ -29,28 +29,28 @@ impl JournalPlace<'_> {
     }
 }
 
-/// What the last line of a daemon that lets go in order begins with; then comes whose places in listings it gave.
+/// The start of the journal's last line after a clean hand-over. The incarnation that marked the readdir cookies follows.
 const IN_ORDER: &str = "in order, listings ";
 
-/// That line.
+/// The journal's last line at a clean hand-over.
 pub(super) fn end(cookies: Incarnation) -> String {
     format!("{IN_ORDER}{}\n", cookies.0)
 }
 
-/// What that line says, if a daemon that let go in order has written this.
+/// The incarnation that marked the readdir cookies. `None` unless the journal ends with the line of a clean hand-over.
 pub(super) fn cookies_of(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
     last.strip_prefix(IN_ORDER)?.parse().ok().map(Incarnation)
 }
 
-/// What is written down of one number, as a line. The last one counts.
+/// One line of the journal. A later line about the same inode number overrides an earlier one.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Line<'a> {
-    /// It stands there, and whatever stood there before does not.
+    /// The inode is at this place, and replaces any inode that was there before.
     At(u64, JournalPlace<'a>),
-    /// It is about to be moved there: it is, if it does not stand in its old place any more.
+    /// The directory is about to move to this place. After a crash, it has moved if its old name is free.
     Moving(u64, JournalPlace<'a>),
-    /// It stands for nothing.
+    /// The inode number is no longer valid.
     Gone(u64),
     /// The kernel may have an inode of this number.
     Cached(u64),
@@ -66,7 +66,7 @@ pub(super) enum Line<'a> {
     PutsSettled(Move),
 }
 
-/// The numbers of all inodes that the kernel may have, if it lacks the epoch.
+/// The numbers of all inodes that the kernel may have. The journal lists them only if the kernel lacks the FUSE epoch.
 pub(in crate::fuse) fn cached_numbers(text: &str) -> Vec<u64> {
     let lines = text.split_inclusive('\n').filter(|line| line.starts_with('k')).filter_map(Line::parse);
     lines.filter_map(|line| if let Line::Cached(number) = line { Some(number) } else { None }).collect()
@@ -94,7 +94,7 @@ impl fmt::Display for Line<'_> {
 }
 
 impl Line<'_> {
-    /// A line without its end was cut off by the daemon's death, and says nothing.
+    /// Parses a line. One without its newline was cut off by a crash, and gives `None`.
     pub(super) fn parse(line: &str) -> Option<Line<'_>> {
         let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
         let kind = words.next()?;

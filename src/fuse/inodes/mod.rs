@@ -1,4 +1,4 @@
-//! Inode numbers: which node each stands for, also when an earlier daemon of the connection gave it.
+//! Maps inode numbers to nodes and back, including the numbers that an earlier daemon gave the kernel.
 
 pub(super) mod incarnation;
 pub(super) mod inherited;
@@ -30,7 +30,7 @@ use crate::store::removal::Removing;
 use crate::store::tree::KeyTree;
 use crate::store::{NOWHERE, NodeId, ROOT};
 
-/// The numbers of one mount.
+/// The inode numbers of one mount.
 pub(super) struct Inodes {
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
@@ -42,11 +42,11 @@ pub(super) struct Inodes {
     /// The daemon whose readdir cookies are still valid.
     cookies: Incarnation,
     inherited: InheritedInodes,
-    /// What the next daemon inherits; `None` if no other daemon is to take over.
+    /// The journal for the next daemon. `None` if no other daemon can take the connection over.
     journal: Option<Mutex<Journal>>,
-    /// Its lock is taken after that of the journal, and before that of the store's index.
+    /// The unfinished puts. This lock is taken after that of the journal, and before that of the store's index.
     puts: Mutex<Puts>,
-    /// Whether the journal lists every inode. This spares other mounts its lock at each lookup.
+    /// Whether the journal lists every inode. If it does not, a lookup need not take the journal's lock.
     journals_all: AtomicBool,
     /// How many renames of directories have ended. It changes under the lock of `puts`.
     ended_moves: AtomicU64,
@@ -55,7 +55,7 @@ pub(super) struct Inodes {
 tables!(Inodes { inherited, journal, puts } except { tree, removing, records });
 
 impl Inodes {
-    /// Of a connection that ends with this daemon.
+    /// The inode numbers of a connection that ends with this daemon, and so has no journal.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
         Inodes {
@@ -75,7 +75,7 @@ impl Inodes {
         }
     }
 
-    /// Of a connection that a supervisor keeps: reads the last daemon's journal from `file`, and goes on with it.
+    /// The inode numbers of a supervised connection. Reads the last daemon's journal from `file`, and continues it.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn handed(
         store: &crate::store::Store,
@@ -121,7 +121,6 @@ impl Inodes {
         self.top
     }
 
-    /// Which daemon of the connection this is.
     pub(super) fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
@@ -130,12 +129,11 @@ impl Inodes {
         self.incarnation != Incarnation::default()
     }
 
-    /// Numbers that an earlier daemon gave and that still count.
     pub(super) fn inherited(&self) -> &InheritedInodes {
         &self.inherited
     }
 
-    /// Resolves the inherited directory that stood under a name, before a request looks there.
+    /// Resolves the inherited directory that had this name, if any. Call this before a request uses the name.
     pub(super) fn adopt_name(&self, dir: NodeId, name: &[u8]) {
         if self.inherited.has_pending() {
             self.inherited.use_name(self.number(dir).0, name);
@@ -169,7 +167,7 @@ impl Inodes {
         INodeNo(self.inherited.number(id).unwrap_or_else(|| self.incarnation.mark(id.0)))
     }
 
-    /// The node of a number. A virtual file is EPERM, and a number that only an earlier daemon knew is ESTALE.
+    /// The node of an inode number. Fails with EPERM for a virtual file, and ESTALE for an earlier daemon's invalid number.
     pub(super) fn node(&self, ino: INodeNo) -> Result<NodeId> {
         if self.virtual_number(ino).is_some() {
             return Err(Error::new(Kind::NotPermitted, "this operation is not permitted inside .fencefs"));
@@ -177,7 +175,7 @@ impl Inodes {
         Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(of_an_earlier_daemon)
     }
 
-    /// The node of a number that is no virtual file's.
+    /// The node of an inode number that is not a virtual file's, or [`NOWHERE`] if the number is no longer valid.
     pub(super) fn node_or_nowhere(&self, ino: INodeNo) -> NodeId {
         if ino.0 == ROOT.0 {
             return self.top;
@@ -192,7 +190,7 @@ impl Inodes {
         self.incarnation.unmark(ino.0).filter(|number| number & VIRTUAL_BIT != 0)
     }
 
-    /// Whether only an earlier daemon knew a number.
+    /// Whether an inode number comes from an earlier daemon, and is no longer valid.
     pub(super) fn is_an_earlier_daemons(&self, ino: INodeNo) -> bool {
         self.virtual_number(ino).is_none() && self.node_or_nowhere(ino) == NOWHERE
     }

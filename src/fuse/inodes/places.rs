@@ -16,10 +16,10 @@ use crate::long_step::{LongStep, Phase};
 
 const LINES_PER_REPORT: usize = 1 << 14;
 
-/// Counts the entries in the order of their lines.
+/// The index of an entry. Entries are in the order of their lines in the journal.
 pub(super) type Position = u32;
 
-/// The last known place of each number. A place has one number.
+/// The last known place (parent and name) of each directory's inode number. Each place has at most one number.
 #[derive(Debug, Default)]
 pub(super) struct Places {
     /// The lines of all entries, one after another.
@@ -54,14 +54,14 @@ impl Entry {
 pub(super) struct Notes<'a> {
     /// The files that were open.
     pub(super) files: HashMap<u64, JournalPlace<'a>>,
-    /// The targets of moves whose end was not noted.
+    /// The targets of the renames that the journal shows as begun but not ended.
     pub(super) moving: HashMap<u64, JournalPlace<'a>>,
-    /// Where moves began.
+    /// The entries with the old places of renamed directories.
     pub(super) origins: Vec<Position>,
     pub(super) refused_opens: Vec<(u32, i32)>,
     pub(super) searches: Searches,
     pub(super) puts: UnfinishedPuts,
-    /// The renames of directories whose puts had not settled.
+    /// The renames of directories that have a `PutsMoving` line but no `PutsSettled` line.
     unsettled: Vec<Move>,
 }
 
@@ -138,7 +138,7 @@ impl Places {
         self.by_place.push(self.hasher.hash_one((place.parent, &*place.word)));
     }
 
-    /// Makes entries findable. Each outdates the one before it that has its number, or its place.
+    /// Links new entries into both hash tables. Each outdates the previous entry with the same number or the same place.
     fn index(&mut self, new: Range<Position>) {
         self.by_number.link(new.clone());
         self.by_place.link(new.clone());
@@ -245,7 +245,7 @@ impl Chains {
     }
 }
 
-/// (fuzzing) Writes down again what can be read of a text.
+/// A fuzz target: parses any text as a journal, and checks that its lines round-trip and that its index is consistent.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::fuse) fn rewrites(text: &str) {
     for line in text.split_inclusive('\n').filter_map(Line::parse) {

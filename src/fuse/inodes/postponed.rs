@@ -1,4 +1,4 @@
-//! Lines that the journal's next write takes along. Noting one takes no system call, and outlasts a crash.
+//! Journal lines that wait for the journal's next write. Adding one takes no system call, yet it survives a daemon's crash.
 //!
 //! They have a copy in a mapped page of the journal's file: the offset at which they belong, their length, and their
 //! bytes. A daemon up to version 0.7 does not read that page, so only the lines of unfinished puts are postponed.
@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 4096;
 /// Where the page begins and ends in the journal's file.
 pub(in crate::fuse) const PAGE_START: u64 = PAGE_END - PAGE_BYTES as u64;
 pub(super) const PAGE_END: u64 = 8 << 20;
-/// The room after the offset and the length.
+/// How many bytes of lines fit in the page, after its offset and length.
 const MOST_BYTES: usize = PAGE_BYTES - 2 * WORD_BYTES;
 
 /// The lines of this daemon that are not written yet.
@@ -31,7 +31,7 @@ impl Postponed {
         Postponed { text: String::new(), shared }
     }
 
-    /// Adds lines to those that belong at `offset`. Returns `false` if there is no room for them.
+    /// Adds `lines` to the postponed text, which belongs at `offset` in the file. Returns `false` if they do not fit.
     pub(super) fn push(&mut self, offset: u64, lines: &str) -> bool {
         let page = self.shared.as_ref().map(|shared| &shared.words()[PAGE_START as usize / WORD_BYTES..]);
         let Some([shared_offset, shared_length, words @ ..]) = page else { return false };
@@ -53,13 +53,13 @@ impl Postponed {
         true
     }
 
-    /// Gives the lines to a write. Their copy counts until the file has grown beyond it.
+    /// Takes the postponed lines, for the caller to write. Their copy in the page stays valid until the file contains them.
     pub(super) fn take(&mut self) -> String {
         std::mem::take(&mut self.text)
     }
 }
 
-/// What an earlier daemon has postponed, as far as the file lacks it.
+/// The lines that an earlier daemon has postponed and never written to the file.
 pub(super) fn unwritten(file: &File) -> std::io::Result<String> {
     let file_bytes = file.metadata()?.len();
     if file_bytes < PAGE_END {
@@ -71,7 +71,7 @@ pub(super) fn unwritten(file: &File) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// The part of a page that belongs after `file_bytes`. The text of an older daemon never gives a valid offset.
+/// The page's bytes that belong after the file's end. An older daemon's text in this page never gives a valid offset.
 fn lacking(page: &[u8], file_bytes: u64) -> Option<&[u8]> {
     let (offset, rest) = page.split_first_chunk()?;
     let (length, bytes) = rest.split_first_chunk()?;

@@ -1,4 +1,4 @@
-//! A path in which each name is replaced by its digest, so that the list of unfinished puts keeps no removed name.
+//! A path in which each name is replaced by its digest, so that the list of unfinished puts reveals no removed key.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ impl PutName {
         self.depth() > directory.depth() && self.0.starts_with(&directory.0)
     }
 
-    /// This name after the rename of a directory above it.
+    /// This name after its ancestor directory `from` was renamed to `to`.
     pub(super) fn moved(&self, from: &PutName, to: &PutName) -> PutName {
         PutName(to.0.iter().chain(self.0.iter().skip(from.depth())).copied().collect())
     }

@@ -1,7 +1,7 @@
 //! Changes the list of unfinished puts, and the journal with it.
 //!
-//! The store renames a directory without the list's lock. So each use of the list first looks where the directories
-//! that are being renamed stand now, and has their puts follow.
+//! The store renames a directory without the list's lock. So each use of the list first reads the current paths of the
+//! directories that are being renamed, and moves their puts to those paths.
 
 use std::sync::atomic::Ordering;
 
@@ -36,7 +36,7 @@ impl Puts {
     }
 }
 
-/// The path of each directory, all at one moment.
+/// The paths of the directories, all read at the same moment.
 fn paths_of(tree: &KeyTree, dirs: impl Iterator<Item = NodeId>) -> Vec<Option<PutName>> {
     let keys = tree.keys_of_directories(dirs).into_iter();
     keys.map(|found| found.map(|(tenant, key)| PutName::new(tenant.as_str(), key.as_bytes()))).collect()
@@ -49,7 +49,7 @@ struct LockedPuts<'a> {
 }
 
 impl LockedPuts<'_> {
-    /// The path of a directory, and `None` if it is gone. The list then agrees with the moment of that path.
+    /// The path of a directory, or `None` if it is gone. Also updates the list for renames up to that same moment.
     fn path_of(&mut self, dir: NodeId) -> Option<PutName> {
         let moving = self.puts.moving.iter().map(|(id, _)| *id);
         let mut paths = paths_of(self.tree, moving.chain([dir])).into_iter();
@@ -82,7 +82,7 @@ impl LockedPuts<'_> {
         }
     }
 
-    /// Returns `None` unless the node is a directory.
+    /// Notes that the directory `id` is about to be renamed to `to`. Returns both paths, or `None` if one cannot be found.
     fn begin_move(&mut self, id: NodeId, to: &EntryName) -> Option<Move> {
         let to = self.name_of(to)?;
         let from = self.path_of(id)?;
@@ -126,7 +126,7 @@ impl Inodes {
         Some((locked, name))
     }
 
-    /// Whether a temporary file lacks a part.
+    /// Whether the temporary file with this name may have lost some of its data.
     pub(in crate::fuse) fn loss_of(&self, at: &EntryName) -> Loss {
         if !self.puts.lock().list.has_losses() {
             return Loss::None;
@@ -135,7 +135,7 @@ impl Inodes {
         put.unwrap_or_default().loss
     }
 
-    /// Changes the state of a put, before its writer gets the answer.
+    /// Changes the state of a put. Call this before its writer gets the reply.
     pub(in crate::fuse) fn change_put(
         &self,
         at: &EntryName,
@@ -151,7 +151,7 @@ impl Inodes {
         self.unlock_and_shorten(locked);
     }
 
-    /// Runs `rename`, which may move a node to a name. The puts below the node follow.
+    /// Runs `rename`, which may move a node to `to`. The unfinished puts below the node move with it.
     pub(in crate::fuse) fn move_puts(
         &self,
         id: NodeId,

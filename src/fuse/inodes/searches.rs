@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use super::lines::Line;
 use crate::store::User;
 
-/// Further users of one directory count as anybody.
+/// The most users that are listed for one directory. Any further one is listed as `User::ANYBODY`.
 const MOST_USERS: usize = 256;
 
 /// The users of each directory, by its inode number.
@@ -21,7 +21,7 @@ pub(super) struct Searches {
 tables!(Searches { users });
 
 impl Searches {
-    /// Returns the journal's line for the search, unless it is known.
+    /// Notes that a user has searched a directory. Returns the journal's line for that, unless it was noted before.
     pub(super) fn add(&mut self, dir: u64, mut user: User) -> Option<Line<'static>> {
         let users = self.users.entry(dir).or_default();
         if users.len() >= MOST_USERS && !users.contains(&user) {

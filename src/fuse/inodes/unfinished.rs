@@ -1,7 +1,7 @@
 //! The puts whose temporary file no program has renamed or unlinked yet.
 //!
-//! If such a file must be created again, fencefs has dropped it. So this list need not hear of removals, evictions
-//! or crashes. It has only digests of names, and passes to the next daemon in the journal.
+//! If a program creates a listed file again, fencefs must have dropped it. So the list need not be told of removals,
+//! evictions or crashes. It has only digests of names, and passes to the next daemon in the journal.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,21 +10,21 @@ use super::put_name::PutName;
 
 /// Beyond this many puts, the oldest is forgotten. A dropped file's put stays listed until its name is used again.
 const MOST_PUTS: usize = 65_536;
-/// The same bound for the components of all names, which only very deep directories reach.
+/// The most path components of all listed names together. Only very deep directories reach this bound.
 const MOST_COMPONENTS: usize = 16 * MOST_PUTS;
 
-/// Whether a temporary file lacks a part.
+/// Whether a temporary file has lost some of the data that was written to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::fuse) enum Loss {
     #[default]
     None,
-    /// A call has failed, and its writer may have written that part again. If not, the file has a hole.
+    /// A call has failed. The file has a hole, unless its writer has written that part again.
     Possible,
     /// The file was dropped after a close had succeeded.
     Certain,
 }
 
-/// How far a put has come.
+/// The state of an unfinished put.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::fuse) struct Put {
     pub(in crate::fuse) loss: Loss,
@@ -69,7 +69,7 @@ impl Put {
         Put { loss: self.loss.max(Loss::Possible), ..self }
     }
 
-    /// The state that refuses a rename wherever one of the two would.
+    /// Combines two states into one that refuses a rename whenever either of them would.
     fn merged(self, other: Option<Put>) -> Put {
         let Some(other) = other else { return self };
         Put {
@@ -79,7 +79,7 @@ impl Put {
         }
     }
 
-    /// The state's number in the journal.
+    /// Encodes the state as a number for the journal.
     pub(super) fn to_number(self) -> u64 {
         u64::from(self.writers) << 3 | u64::from(self.was_closed) << 2 | self.loss as u64
     }
@@ -103,7 +103,7 @@ pub(super) struct UnfinishedPuts {
     oldest_first: BTreeMap<u64, (PutName, Put)>,
     last_sequence: u64,
     components: usize,
-    /// How many of the puts may lack a part.
+    /// How many of the puts may have lost data.
     losses: usize,
 }
 
@@ -139,7 +139,7 @@ impl UnfinishedPuts {
         }
     }
 
-    /// The changes that take the puts along with directories that have moved at the same time.
+    /// The changes that move the puts to their new paths, after their directories were renamed at the same time.
     pub(super) fn follow(&self, moves: &[Move]) -> Vec<Change> {
         let mut outer_first: Vec<_> = moves.iter().collect();
         outer_first.sort_by_key(|(from, _)| from.depth());
@@ -189,7 +189,7 @@ impl UnfinishedPuts {
         self.sequences.len()
     }
 
-    /// Up to `most` puts after the sequence number `last`, which is advanced.
+    /// Returns up to `most` puts after the sequence number `last`, and advances `last`.
     pub(super) fn next_after(&self, last: &mut u64, most: usize) -> Vec<(PutName, Put)> {
         let after = self.oldest_first.range((Bound::Excluded(*last), Bound::Unbounded));
         after.take(most).inspect(|(sequence, _)| *last = **sequence).map(|(_, put)| put.clone()).collect()

@@ -9,7 +9,7 @@ use crate::fuse::Inode;
 use crate::key::RESERVED;
 use crate::store::NodeId;
 
-/// What a virtual inode is.
+/// The kinds of virtual inode: `.fencefs` and the files in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VirtualFile {
     Directory = 0,
@@ -20,7 +20,7 @@ pub(crate) enum VirtualFile {
     ByKey = 5,
     Fleet = 6,
     Events = 7,
-    /// The listener of a channel (`loads/channels.rs`). Its scope only tells it from the others.
+    /// The listening socket of a lending channel (`loads/channels.rs`). Its `scope` only tells it from other sockets.
     Socket = 8,
 }
 
@@ -34,12 +34,12 @@ pub(crate) const NAMES: [(&[u8], VirtualFile); 7] = [
     (b"by-key", VirtualFile::ByKey),
 ];
 
-/// A virtual inode: what it is, and of which directory (by slot; 0 for the root of the mount).
+/// A virtual inode. `scope` is the slot of the tenant directory that has this `.fencefs`, or 0 for the root of the mount.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VirtualIno {
     pub(crate) what: VirtualFile,
     pub(crate) scope: u32,
-    /// Which inode of a control file it is, below `TWINS` (`virtual_files/twins.rs`).
+    /// Tells apart the inodes of one control file. It is less than `TWINS` (`virtual_files/twins.rs`).
     pub(crate) twin: u16,
 }
 
@@ -52,7 +52,7 @@ impl VirtualIno {
         VirtualIno { what: VirtualFile::Socket, scope, twin: 0 }
     }
 
-    /// The directory that it stands in.
+    /// The `.fencefs` directory that contains this file.
     pub(crate) fn above(self) -> Self {
         VirtualIno::directory(self.scope)
     }
@@ -111,12 +111,12 @@ impl Inodes {
         if dir == self.top() { 0 } else { dir.slot() }
     }
 
-    /// Whether `.fencefs` is the reserved name in this directory.
+    /// Whether `name` is `.fencefs`, and `parent` is the root or a tenant's directory, where that name is reserved.
     pub(crate) fn reserves(&self, parent: NodeId, name: &[u8]) -> bool {
         name == RESERVED && (parent == self.top() || self.records.is_tenant_dir(parent))
     }
 
-    /// Refuses changes of the reserved name.
+    /// Fails with EPERM if `name` is the reserved `.fencefs`.
     pub(crate) fn unreserved(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         if self.reserves(parent, name) {
             Err(Error::new(Kind::NotPermitted, "the name .fencefs is reserved here"))

@@ -1,4 +1,4 @@
-//! What the kernel remembers of a scope whose removal was accepted: nothing, before anybody is told of that.
+//! Has the kernel forget the names in a removal's scope, before the removal is reported as accepted.
 //!
 //! # The kernel's cache (docs/reference/removals.md)
 //!
@@ -36,7 +36,7 @@ use crate::os::notify;
 use crate::scope::Scope;
 use crate::store::{NodeId, ROOT};
 
-/// Has the store ask this mount whenever it accepts or ends a removal.
+/// Registers the callbacks that the store runs when it accepts a removal, and when it reopens the removed tenants.
 pub(in crate::fuse) fn start(cache: &Arc<KernelCache>) {
     let accepted = Arc::downgrade(cache);
     let opened = Arc::downgrade(cache);
@@ -51,7 +51,7 @@ impl KernelCache {
     /// `false` if the removed nodes must be invalidated one by one instead: before Linux 6.16, and when the mount has other tenants.
     /// The kernel detaches what is mounted on an invalidated entry, and shows its open files as deleted.
     ///
-    /// What is open stays as it is. A listing that the kernel has kept goes with the times of its directory.
+    /// Open files are not affected. A cached listing is dropped by invalidating its directory's attributes.
     fn forget_names(&self) -> bool {
         let is_closed = |dir| self.is_being_removed(dir);
         let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, _)| *dir).collect();
@@ -71,7 +71,7 @@ impl KernelCache {
         step!("boundary.epoch");
         match self.device() {
             Some(device) => notify::raise_epoch(device.as_fd()),
-            // Nobody is left who remembers.
+            // The mount is gone, so the kernel has nothing cached.
             None => Ok(()),
         }
     }

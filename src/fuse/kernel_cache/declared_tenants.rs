@@ -1,4 +1,4 @@
-//! Applies the tenants file while the mount is served, and has the kernel forget what that outdates.
+//! Applies the tenants file to a live mount, and invalidates the kernel's cache of the tenants that change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::store::ROOT;
 use crate::store::tenants::Tenants;
 use crate::store::tree::KeyTree;
 
-/// How long a reload waits for the kernel, which needs the root directory's lock.
+/// How long a reload waits for its invalidations, which need the root directory's lock in the kernel.
 const FORGET_WAIT: Duration = Duration::from_secs(5);
 
 /// Changes a mount's tenants from any thread but an event loop.

@@ -1,7 +1,7 @@
-//! Drops what earlier daemons said of directories, and adopts the directories that the kernel still has.
+//! Invalidates the directories that the kernel has cached from earlier daemons, and adopts their inode numbers.
 //!
-//! The kernel does not forget attributes and listings with the entries. The listing of a directory that is
-//! gone, and of any after a crash, may be wrong although its time has not changed.
+//! Dropping the kernel's entries does not drop its attributes and listings. A cached listing may be wrong although the
+//! directory's time has not changed: if the directory is gone, or for any directory after a crash.
 //!
 //! The oldest directories, which include the tenants, are done before the first request. A thread does the
 //! others while the mount serves.
@@ -21,12 +21,12 @@ use crate::os::notify;
 use crate::sync::spawn;
 
 const BATCH: usize = 1024;
-/// How long the kernel must lack an inode until its number is struck. A thread may apply the last daemon's
-/// answer late, if it had no processor.
+/// An inode's number is struck only if the kernel still lacks the inode after this time. A client thread that had no
+/// processor may apply the last daemon's answer late.
 const ABSENT_FOR: Duration = Duration::from_secs(1);
 const PASS_POLL: Duration = Duration::from_millis(5);
 
-/// How many directories are done before the first request.
+/// How many directories are invalidated and adopted before the first request.
 fn done_at_start() -> usize {
     fail::fail_point!("inherit.lazily", |_| 0);
     4096
@@ -87,7 +87,7 @@ impl KernelCache {
         self.inodes.write_struck();
     }
 
-    /// Invalidates and adopts the directories that the kernel has. Returns the others.
+    /// Invalidates and adopts those of the directories that the kernel has cached. Returns the numbers of the others.
     fn adopt_cached(&self, invalidator: &Invalidator, numbers: &[u64]) -> Vec<u64> {
         let Some(device) = self.device() else { return Vec::new() };
         let is_cached = |number: &u64| notify::invalidate_attributes(device.as_fd(), *number).unwrap_or(true);
@@ -99,7 +99,7 @@ impl KernelCache {
         absent
     }
 
-    /// Waits until the kernel has only such listings as this daemon knows of, or the mount ends.
+    /// Waits until the listings that the kernel has from earlier daemons are invalidated, or the mount ends.
     pub(super) fn await_inherited_listings(&self) {
         while self.has_inherited_listings.load(Ordering::Acquire) && self.device().is_some() {
             std::thread::sleep(PASS_POLL);

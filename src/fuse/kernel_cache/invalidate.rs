@@ -1,12 +1,12 @@
-//! What the mount has the kernel forget: entries of directories, and content and attributes of inodes.
+//! Sends invalidations to the kernel: of directory entries, and of the content and attributes of inodes.
 //!
-//! A notification can wait for a directory's lock that some program holds while the daemon works for it. So the event loop
-//! never notifies, and no operation waits for a notification but by leaving its reply behind. Where the program may
-//! wait for a fence meanwhile, the notification goes to a second queue, for which nobody waits.
+//! An invalidation can wait for a directory's lock, which a program holds while the daemon serves its request. So the event
+//! loop never sends one, and a request that needs one queues its reply behind it. If the lock's holder may be waiting for a
+//! removal, the invalidation goes to a second queue, for which nobody waits.
 //!
-//! No signal ends such a wait. A daemon that dies within one would keep all that it has open, and so the program's request as well, which
-//! nobody answers. So the one who waits is a thread that has nothing open but a descriptor of its own of the connection: all else
-//! ends with the others, and the next daemon goes on.
+//! No signal ends such a wait. If the daemon died during one, its descriptors would stay open, and the program's request
+//! would never be answered. So invalidations are sent by a thread whose only descriptor is its own one of the connection.
+//! All other descriptors close with the other threads, and the next daemon can go on.
 
 use std::ffi::OsStr;
 use std::os::fd::AsFd;
@@ -23,24 +23,24 @@ use crate::workers::pool::Job;
 
 /// Something that the kernel should forget.
 pub(in crate::fuse) enum Invalidation {
-    /// The entry of a directory, and then whatever waited for that.
+    /// One directory entry. The job `then` runs after it is invalidated.
     Entry { parent: INodeNo, name: Box<[u8]>, then: Option<Job> },
-    /// Several entries, each with its directory, in one turn of the notifying thread.
+    /// Several entries, each with its directory, which are sent to the invalidating thread together.
     Entries(Vec<(INodeNo, Box<[u8]>)>),
     /// Cached content and attributes of an inode.
     Inode { ino: INodeNo },
-    /// Nothing: when it is dropped, all that came before is done.
+    /// Invalidates nothing. Its sender is dropped once all earlier invalidations are done.
     Settled { _tell: mpsc::Sender<()> },
-    /// Nothing but a job that has waited for its turn in a lane.
+    /// Invalidates nothing. The job runs once all earlier invalidations of its lane are done.
     Then(Job),
 }
 
 type Ask = Box<dyn FnOnce(&Notifier) -> std::io::Result<()> + Send>;
 
-/// Tells the kernel what may take a lock there, and waits for it.
+/// Sends invalidations that may wait for a lock in the kernel, and blocks until they are done.
 pub(in crate::fuse) enum Invalidator {
     Here(Notifier),
-    /// Through a thread that holds nothing of the daemon's.
+    /// Sends them through a helper thread that shares none of the daemon's descriptors.
     Apart {
         asks: mpsc::Sender<Ask>,
         answers: mpsc::Receiver<std::io::Result<()>>,
@@ -48,7 +48,7 @@ pub(in crate::fuse) enum Invalidator {
 }
 
 impl Invalidator {
-    /// One for a thread.
+    /// Creates an invalidator, which serves one thread at a time.
     pub(in crate::fuse) fn new<F: Filesystem>(session: &Session<F>) -> Self {
         Self::of(session.notifier(), Number::of(session.as_fd()))
     }
@@ -71,7 +71,7 @@ impl Invalidator {
             Invalidation::Entries(entries) => self.entries(entries),
             Invalidation::Inode { ino } => self.inodes(vec![ino.0]),
             Invalidation::Then(job) => job(),
-            // Dropped with the invalidation.
+            // Dropping the sender wakes the thread that waits.
             Invalidation::Settled { .. } => {}
         }
     }
@@ -86,7 +86,7 @@ impl Invalidator {
             if sender.send(parted).is_err() || !is_parted {
                 return;
             }
-            // Neither this nor what it runs may use, open or drop any other descriptor: not even to log.
+            // From here on, this thread must not use, open or drop any other descriptor, not even to log.
             while let Ok(ask) = asked.recv() {
                 if answer.send(ask(&notifier)).is_err() {
                     return;

@@ -18,14 +18,14 @@ use crate::workers::pool::Pool;
 /// Most lanes that run at once.
 const MOST_THREADS: usize = 32;
 
-/// Most entries that are invalidated in one turn, since each turn wakes two threads.
+/// The most entries that are sent as one batch. Batching pays because each hand-off wakes two threads.
 const MOST_MERGED: usize = 16;
 
-/// The number of a tenant; `None` for inodes of no tenant.
+/// Identifies a lane by its tenant's number. `None` is the lane for inodes of no tenant.
 pub(super) type Lane = Option<u32>;
 
 pub(super) struct Lanes {
-    /// The lanes that a thread drains, or is about to.
+    /// The queued invalidations of each lane. A lane is in this map while a thread drains it, or is about to.
     waiting: Mutex<HashMap<Lane, VecDeque<Invalidation>>>,
     run: Box<dyn Fn(Invalidation) + Send + Sync>,
     pool: Pool,
@@ -40,7 +40,7 @@ pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Resul
         let reused = idle.lock().pop();
         let invalidator = reused.unwrap_or_else(|| Invalidator::of(notifier.clone(), connection));
         invalidator.run(invalidation);
-        // One that has no thread of its own is kept only as the last resort.
+        // An invalidator without a helper thread is kept for reuse only if there is no other.
         let mut idle = idle.lock();
         if idle.is_empty() || matches!(invalidator, Invalidator::Apart { .. }) {
             idle.push(invalidator);
@@ -60,7 +60,7 @@ impl Lanes {
     pub(super) fn push(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
         let mut waiting = self.waiting.lock();
         if let Invalidation::Settled { _tell: tell } = &invalidation {
-            // It waits for every lane.
+            // `Settled` must wait for every lane, so each busy lane gets a copy.
             return waiting
                 .values_mut()
                 .for_each(|lane| lane.push_back(Invalidation::Settled { _tell: tell.clone() }));
@@ -99,7 +99,7 @@ impl Lanes {
         }
     }
 
-    /// The next invalidation of a lane, or its next entries that nobody waits for. A lane that has none is closed.
+    /// Takes a lane's next invalidation, merging adjacent entries that have no job. An empty lane is removed.
     fn next(&self, lane: Lane) -> Option<Invalidation> {
         let mut waiting = self.waiting.lock();
         let queued = waiting.get_mut(&lane)?;

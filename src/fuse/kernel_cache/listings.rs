@@ -1,10 +1,10 @@
-//! Keeps the kernel's cached listings true.
+//! Keeps the kernel's cached directory listings correct.
 //!
 //! All listings of a directory fill one cache, which is complete when one of them reaches the end. The kernel
 //! compares only a complete cache with the directory's time, and only at the start of a listing
 //! (`fuse_readdir_cached`). So a listing that begins beside an incomplete cache may go on in it later, however old
-//! its entries are. The daemon therefore spoils the cache at the first start after a change, and at the end of every
-//! other listing than the one that made this start.
+//! its entries are. The daemon therefore *spoils* (invalidates) the cache when the first listing after a change starts, and
+//! whenever a listing other than that first one ends.
 //!
 //! A listing whose last entry has been deleted does not find its position in a newer cache. The kernel then asks the
 //! daemon, unless the cache ends exactly with a page: in that case it takes the listing for finished. So the daemon
@@ -25,14 +25,14 @@ const ENTRY_HEAD_BYTES: usize = 24;
 #[derive(Clone, Copy)]
 pub(super) struct Filler {
     tid: u32,
-    /// The cookie of the last entry that it was sent.
+    /// The cookie of the last entry that this listing was sent.
     cookie: u64,
     /// How much of the cache's last page its entries take.
     page_bytes: usize,
 }
 
 impl Filler {
-    /// Counts an entry as `fuse_add_dirent_to_cache` does. One that the caller had no room for is sent again.
+    /// Counts an entry's bytes as the kernel's `fuse_add_dirent_to_cache` does. An entry that is sent again counts once.
     fn count(&mut self, cookie: u64, name_bytes: usize) {
         if cookie > self.cookie {
             let bytes = (ENTRY_HEAD_BYTES + name_bytes).next_multiple_of(8);
@@ -44,7 +44,7 @@ impl Filler {
 }
 
 impl KernelCache {
-    /// The kernel is about to keep a directory's listing.
+    /// Notes that the kernel is about to cache a directory's listing.
     pub(in crate::fuse) fn note_listed(&self, dir: NodeId) {
         let mut listed = self.listed.lock();
         if listed.get(&dir).is_none() {
@@ -52,7 +52,7 @@ impl KernelCache {
         }
     }
 
-    /// A thread begins to list a directory. Not for the event loop.
+    /// Notes that a thread begins to list a directory. Do not call this on the event loop.
     pub(in crate::fuse) fn begin_listing(&self, dir: NodeId, tid: u32) {
         let is_inherited = dir == self.inodes.top() || self.inodes.inherited().number(dir).is_some();
         let may_be_cached = self.tree.note_listed(dir) || is_inherited;
@@ -69,7 +69,7 @@ impl KernelCache {
         }
     }
 
-    /// A listing is sent the `entries` after the cookie `at`, each given by its cookie and the length of its name.
+    /// Notes that a listing is sent `entries`, which follow the cookie `at`. Each is a cookie and the length of a name.
     pub(in crate::fuse) fn continue_listing(&self, dir: NodeId, at: u64, entries: &[(u64, usize)]) {
         if let Some(Some(filler)) = self.listed.lock().get_mut(&dir)
             && at <= filler.cookie
@@ -78,7 +78,7 @@ impl KernelCache {
         }
     }
 
-    /// A thread's listing ends at the cookie `at`. Returns whether the kernel may keep its cache.
+    /// Notes that a thread's listing ends at the cookie `at`. Returns whether the kernel may keep its cache.
     pub(in crate::fuse) fn end_listing(&self, dir: NodeId, tid: u32, at: u64) -> bool {
         let filler = self.listed.lock().get_mut(&dir).and_then(Option::take);
         filler.is_some_and(|it| it.tid == tid && it.cookie == at && it.page_bytes != page_size())
@@ -90,15 +90,15 @@ impl KernelCache {
         self.notify("invalidate a listing", |kernel| kernel.inval_inode(dir, 0, 1));
     }
 
-    /// A directory's listing changed without a request on it: the kernel's copy is dropped.
+    /// Drops the kernel's cached listing of a directory, after a change that the kernel did not see.
     pub(in crate::fuse) fn listing_changed(&self, dir: NodeId) {
         if self.listed.lock().remove(&dir).is_some() || self.has_inherited_listings.load(Ordering::Acquire) {
             self.forget_attributes(dir);
         }
     }
 
-    /// A directory is listed while a key is being created in it, so the kernel must not keep the listing. Not for the event loop: this
-    /// waits for readers of the cached listing, which may wait for the loop.
+    /// Drops the cached listing of a directory that is listed while a key is being created in it. Do not call this on the
+    /// event loop: it waits for readers of the cached listing, which may wait for the loop.
     pub(in crate::fuse) fn note_listed_early(&self, dir: NodeId) {
         if self.listed_early.lock().insert(dir) {
             self.forget_attributes(dir);
@@ -106,7 +106,7 @@ impl KernelCache {
         self.notify("invalidate a listing", |kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0));
     }
 
-    /// Whether the kernel must ask for a directory's attributes each time: they tell it whether its listing is still right.
+    /// Whether a listed directory still has a key being created. The kernel must then not cache the directory's attributes.
     pub(in crate::fuse) fn is_listed_early(&self, dir: NodeId, is_creating: impl FnOnce() -> bool) -> bool {
         let mut listed = self.listed_early.lock();
         let is_early = listed.contains(&dir) && is_creating();

@@ -33,9 +33,9 @@ use crate::store::NodeId;
 use crate::sync::spawn;
 use crate::tables::SplitMap;
 
-/// One of this many names is noted, and stands for the others.
+/// One name in this many is noted, and the total is estimated from that sample.
 const SAMPLED: u64 = 16;
-/// So many names are allowed in any store. The kernel frees them within 10 ms.
+/// This many missing names are allowed however small the store is. The kernel frees them within 10 ms.
 const LEAST_ALLOWED: u64 = 8192;
 /// After this time the next drop may begin, even if the kernel has not ended the last one.
 const DROP_WAIT: Duration = Duration::from_secs(600);
@@ -65,17 +65,17 @@ impl Misses {
 }
 
 impl KernelCache {
-    /// Says where the mount is, which dropping its entries needs.
+    /// Sets the mountpoint and the connection's number, which are needed to drop the mount's unused entries.
     pub(in crate::fuse) fn set_mount(&self, mountpoint: PathBuf, connection: u32) {
         self.misses.mount.get_or_init(|| (mountpoint, connection));
     }
 
-    /// The kernel is about to remember that a name is missing.
+    /// Counts a missing name that the kernel is about to cache.
     pub(in crate::fuse) fn note_missing(&self, dir: NodeId, name: &[u8]) {
         self.count_name(dir, name);
     }
 
-    /// The kernel is about to remember a name in a directory `by-key`. Nothing invalidates that name when its key goes.
+    /// Counts a name in `by-key` that the kernel is about to cache. Nothing invalidates that name when its key is deleted.
     pub(in crate::fuse) fn note_name_by_key(&self, by_key: INodeNo, name: &[u8]) {
         self.count_name(by_key.0, name);
     }
@@ -94,7 +94,7 @@ impl KernelCache {
         }
     }
 
-    /// A request has made a name, whose entry takes the place of the missing one.
+    /// Stops counting a missing name, because a request has created it.
     pub(in crate::fuse) fn note_made(&self, dir: NodeId, name: &[u8]) {
         if let Some(hash) = self.misses.sampled(dir, name) {
             self.misses.sample.lock().remove(&hash);

@@ -1,4 +1,4 @@
-//! What the kernel remembers, and taking it back.
+//! Tracks what the kernel has cached, and invalidates it.
 //!
 //! The list names the thread that invalidates after each change, and what it invalidates.
 //!
@@ -90,12 +90,12 @@ use crate::workers::request::carry;
 
 /// An entry that the kernel must forget before a request is answered.
 pub(super) type Stale = Option<EntryName>;
-/// The way to the threads that notify; none without a kernel.
+/// A queue of invalidations. `None` while no kernel is connected.
 type Queue = Mutex<Option<Arc<Lanes>>>;
 
 /// With more invalidations than this queued for a tenant, its closes wait for some.
 const MOST_QUEUED: usize = 128;
-/// How many each close then waits for. A put causes one eviction on average, so two shorten the queue.
+/// How many invalidations each close then waits for. A put causes one eviction on average, so two shorten the queue.
 const AWAITED_PER_CLOSE: usize = 2;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
@@ -106,7 +106,7 @@ pub(super) struct KernelCache {
     disk: Arc<Disk>,
     events: Arc<Events>,
     inodes: Arc<Inodes>,
-    /// For notifications from the caller's own thread.
+    /// Sends the notifications that run on the calling thread instead of a queue.
     notifier: Mutex<Option<Notifier>>,
     /// The connection, for notifications that fuser lacks.
     device: Mutex<Option<Arc<OwnedFd>>>,
@@ -114,11 +114,11 @@ pub(super) struct KernelCache {
     awaited: Queue,
     /// Invalidations that may wait long for a lock in the kernel.
     unawaited: Queue,
-    /// Entries that the kernel is about to forget: until then it may take them for what they were.
+    /// Entries whose invalidation is queued. Until it is done, the kernel may still resolve them to their old inodes.
     stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
     listed: Mutex<SplitMap<NodeId, Option<listings::Filler>>>,
-    /// Those that were listed while a key was being created there. It gets its name at its last close, which close(2) does not wait for.
+    /// Directories listed while a key was being created in them. The key may appear only after close(2) has returned.
     listed_early: Mutex<HashSet<NodeId>>,
     /// The kernel may still have an earlier daemon's listing of any directory.
     has_inherited_listings: AtomicBool,
@@ -137,7 +137,7 @@ tables!(KernelCache {
     awaited, unawaited, stale, listed, listed_early, replaced, overdue, misses
 } except { tree, removing, records, disk, inodes });
 
-/// How long the kernel may cache an answer that only the feature `invalidation` can take back.
+/// How long the kernel may cache an answer whose invalidation needs this kernel feature: not at all if it is missing.
 pub(super) fn longest_ttl(invalidation: Feature) -> Duration {
     if kernel::lacks(invalidation) { NO_CACHE } else { CACHE_TTL }
 }
@@ -176,7 +176,7 @@ impl KernelCache {
         }
     }
 
-    /// Starts the threads that notify. Until then, and after [`KernelCache::disconnect`], there is nothing to forget.
+    /// Starts the threads that notify. Before this call and after [`KernelCache::disconnect`], invalidations do nothing.
     pub(super) fn connect<F: Filesystem>(&self, session: &Session<F>, device: Arc<OwnedFd>) -> Result<()> {
         let start = |name| lanes::start(name, session.notifier(), Number::of(session.as_fd()));
         *self.awaited.lock() = Some(start("fencefs-notify")?);
@@ -197,7 +197,7 @@ impl KernelCache {
         self.device.lock().clone()
     }
 
-    /// Notifies the kernel from this thread, if there is one. It fails where the kernel has no such inode any more.
+    /// Notifies the kernel from this thread, if it is connected. A failure means that it no longer has the inode.
     fn notify(&self, what: &str, send: impl FnOnce(Notifier) -> std::io::Result<()>) {
         let notifier = self.notifier.lock().clone();
         if let Some(Err(e)) = notifier.map(send) {
@@ -205,8 +205,8 @@ impl KernelCache {
         }
     }
 
-    /// Queues an invalidation. In a tenant that is being removed a directory may be locked for as long as that takes, and no close
-    /// waits for that.
+    /// Queues an invalidation that a request waits for. In a tenant that is being removed, a directory may stay locked
+    /// until the removal ends, so there the request does not wait for an entry.
     pub(super) fn invalidate(&self, invalidation: Invalidation) {
         match invalidation {
             Invalidation::Entry { parent, name, then }
@@ -221,7 +221,7 @@ impl KernelCache {
         }
     }
 
-    /// Has the kernel drop the entry of a name soon.
+    /// Queues the invalidation of a directory entry, without waiting for it.
     pub(super) fn forget_name(&self, dir: NodeId, name: Box<[u8]>) {
         self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(dir), name, then: None });
     }
@@ -243,8 +243,8 @@ impl KernelCache {
     /// Runs `then`, the answer to a writer's close or to its batch of links, once the kernel has forgotten the entries `linked`. It waits for
     /// other entries too if the tenant's invalidations have fallen behind.
     ///
-    /// Each one needs a turn at its directory's lock in the kernel, and gets no more turns than one writer. So the writers must wait
-    /// where they hold no lock, or the queue would grow for as long as they write.
+    /// Each invalidation needs its directory's lock in the kernel, and gets it no more often than any one writer. So the
+    /// writers must wait at a point where they hold no lock, or the queue would grow for as long as they write.
     pub(super) fn after_catching_up(&self, home: &TenantEpoch, linked: Vec<EntryName>, then: Job) {
         let lane = Some(home.number);
         let awaited = self.awaited.lock().clone();
@@ -318,7 +318,7 @@ impl KernelCache {
         self.invalidate(Invalidation::Entry { parent, name, then: Some(then) });
     }
 
-    /// Whether the kernel may still take an entry for what it was.
+    /// Whether an entry's invalidation is still queued, so that the kernel may resolve the name to its old inode.
     pub(super) fn is_stale(&self, parent: NodeId, name: &[u8]) -> bool {
         self.stale.lock().iter().any(|at| at.dir == parent && *at.name == *name)
     }
@@ -347,16 +347,16 @@ impl KernelCache {
         self.notify("invalidate attributes", |kernel| kernel.inval_inode(self.inodes.number(id), -1, 0));
     }
 
-    /// Gives a file that bypasses the page cache a size in the kernel, until its next attributes, by storing one byte. That locks a page
-    /// far from any that a reader could hold, so any thread may call it.
+    /// Stores one byte in the page cache of a direct-I/O file, which gives it a nonzero size until its next GETATTR. The
+    /// byte's page is far from any that a reader could have locked, so any thread may call this.
     pub(super) fn mark_not_empty(&self, ino: INodeNo) {
-        // Not at the start of a page, which the kernel would then take for valid.
+        // The offset must not be the start of a page, or the kernel would mark that page as up to date.
         const OFFSET: u64 = (64 << 20) + 1;
         self.notify("set the size of a file in .fencefs", |kernel| kernel.store(ino, OFFSET, &[0]));
     }
 
-    /// A writer has opened an inode to replace its value, without passthrough. Its length in the kernel is now the replacement's, so
-    /// readers must bypass the page cache.
+    /// Notes that a writer has opened an inode to replace its value, without passthrough. The kernel now has the new
+    /// value's length for the inode, so readers must bypass the page cache.
     pub(super) fn note_replaced(&self, id: NodeId) {
         self.replaced.lock().insert(id);
     }
@@ -365,7 +365,7 @@ impl KernelCache {
         self.replaced.lock().contains(&id)
     }
 
-    /// References to a node were given back. If the kernel has lost its inode with them, the notes about that go too.
+    /// Call this after lowering a node's lookup count. If the kernel has dropped the inode, the notes about it are deleted.
     pub(super) fn note_released(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().number(id) {
@@ -409,7 +409,7 @@ mod tests {
         receiver
     }
 
-    /// A close that has replaced `k`; where its answer arrives.
+    /// Simulates a close that has replaced the key `k`. Returns the channel on which its answer arrives.
     fn close(cache: &KernelCache) -> mpsc::Receiver<()> {
         let (reply, answer) = mpsc::channel();
         cache.after_forgetting(Some(EntryName::new(cache.inodes.top(), *b"k")), move || {
@@ -452,7 +452,7 @@ mod tests {
         );
     }
 
-    /// Fills the late lane of the mount's tenant, whose thread is stuck until the returned sender is dropped. The receiver gets what it runs.
+    /// Queues `count` unawaited invalidations, stuck until the returned sender is dropped. The receiver sees each run.
     fn fall_behind(cache: &KernelCache, count: usize) -> (mpsc::Sender<()>, mpsc::Receiver<Invalidation>) {
         let (unlock, locked) = mpsc::channel();
         let (sender, ran) = mpsc::channel();

@@ -41,7 +41,7 @@ const MISSING: &str = "missing";
 /// The file's length, which is twice the kernel's default window for reading ahead.
 const FILE_BYTES: u32 = 256 << 10;
 
-/// The requests that the kernel has sent.
+/// Counts the requests that the kernel has sent to the probe's filesystem.
 #[derive(Default)]
 struct Counts {
     /// The look-ups, and the requests for the file's attributes.
@@ -50,19 +50,19 @@ struct Counts {
     longest_read_bytes: AtomicU32,
 }
 
-/// A filesystem with one file.
+/// A filesystem with one file, which counts the requests that it gets.
 struct Counting(Arc<Counts>);
 
 fn attr_of(ino: INodeNo) -> FileAttr {
     let kind = if ino == INodeNo::ROOT { FileType::Directory } else { FileType::RegularFile };
-    // The kernel needs no ACL for a file's owner.
+    // Use another owner than the daemon's user, since the kernel asks for no ACL when the caller is the owner.
     let uid = rustix::process::geteuid().as_raw() ^ 1;
     FileAttr { ino, kind, perm: 0o555, nlink: 1, size: FILE_BYTES.into(), uid, ..negative() }
 }
 
 impl Filesystem for Counting {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        // A kernel without ACLs asks for none.
+        // If the kernel lacks this feature, it asks for no ACL, which is a valid result too.
         _ = config.add_capabilities(InitFlags::FUSE_POSIX_ACL);
         Ok(())
     }
@@ -103,8 +103,8 @@ impl Filesystem for Counting {
     }
 }
 
-/// Notes the kernel's limits, and the invalidations that have no effect. If they cannot be tried, that of misses is
-/// not trusted, since released kernels are known to lack it.
+/// Probes the kernel, and records its limits and the invalidations that have no effect. If the probe fails, the
+/// invalidation of missing names counts as broken, since some released kernels are known to lack it.
 pub(in crate::fuse) fn note_findings() {
     match probe() {
         Ok((lacking, limits)) => {
@@ -193,7 +193,7 @@ fn call_apart(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
     })
 }
 
-/// Makes a mount that has no place, which needs root. Returns it with its root directory.
+/// Mounts the filesystem without a mountpoint, which needs root. Returns the session and the root directory.
 fn mount_nowhere(filesystem: Counting) -> Result<(Session<Counting>, OwnedFd)> {
     let device = device::open_device()?;
     let root = mounts::detached(&device, Path::new("probe"), &MountSettings::default()).map_err(failed)?;
@@ -201,7 +201,7 @@ fn mount_nowhere(filesystem: Counting) -> Result<(Session<Counting>, OwnedFd)> {
     Ok((session.map_err(failed)?, root))
 }
 
-/// The same for any user, by way of a temporary directory.
+/// Like `mount_nowhere`, but for any user: mounts on a temporary directory, and detaches the mount again.
 fn mount_and_detach(filesystem: Counting) -> Result<(Session<Counting>, OwnedFd)> {
     let place = std::env::temp_dir().join(format!("fencefs-probe-{}", uuid::Uuid::new_v4()));
     rustix::fs::mkdir(&place, Mode::RWXU).map_err(failed)?;

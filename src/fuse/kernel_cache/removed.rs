@@ -1,4 +1,4 @@
-//! Invalidating the entries that a removal took, and no others.
+//! Invalidates the entries that a removal has deleted, and no others.
 //!
 //! The tenant's own entry stays, since it may be a working directory or the source of a bind mount. Invalidating an entry below it takes
 //! the lock of its directory, which a call that waits for this removal may hold. So unused entries are pruned, which takes no such lock,
@@ -24,7 +24,7 @@ use crate::workers::pool::Job;
 
 /// How long one entry may take before its directory counts as locked, if a request waits for a fence.
 const ENTRY_WAIT: Duration = Duration::from_millis(50);
-/// How long no node is let go of until a removal takes the rest for held.
+/// If no pruned node is released for this long, a removal takes the remaining nodes to be in use.
 const FORGETS_WAIT: Duration = Duration::from_millis(2);
 
 const PRUNED_AT_ONCE: usize = 4096;
@@ -36,7 +36,7 @@ fn entries_wait() -> Duration {
 }
 
 impl KernelCache {
-    /// Invalidates the nodes below the directories of tenants. `known` has each directory after its entries.
+    /// Invalidates the removed nodes `known` below the tenants' `directories`. In `known`, children precede their parent.
     pub(super) fn forget_removed(
         &self,
         invalidator: &Mutex<Invalidator>,
@@ -59,13 +59,13 @@ impl KernelCache {
                 "a directory of a removed tenant is locked; its cached entries are invalidated later"
             );
             if !is_pruned && self.inodes.top() == ROOT {
-                // The tenant's entry takes all below it along, and no waiting call holds the root's lock. The kernel
-                // reattaches it at the next look-up.
+                // Invalidating the tenant's entry drops all entries below it, and no waiting call holds the root's lock.
+                // The kernel reattaches the tenant's entry at the next look-up.
                 for (_, tenant) in directories {
                     invalidator.lock().entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
                 }
             }
-            // A look-up that was answered before the removal may have brought them back.
+            // A look-up that was answered before the removal may have cached the attributes again.
             held.iter().for_each(|id| self.forget_attributes(*id));
         }
         let gone: Vec<_> = held.into_iter().filter(|id| !self.tree.outlasts_removal(*id)).collect();
@@ -84,7 +84,7 @@ impl KernelCache {
         Ok(())
     }
 
-    /// Waits while the kernel releases pruned nodes, and returns the others.
+    /// Waits while the kernel releases pruned nodes. Returns the nodes that are still in use.
     fn still_held(&self, mut known: Vec<NodeId>) -> Vec<NodeId> {
         let mut before = usize::MAX;
         while !known.is_empty() && known.len() < before {
@@ -95,8 +95,8 @@ impl KernelCache {
         known
     }
 
-    /// Invalidates the entries of nodes, ahead of those of evicted keys. It also ends look-ups that were answered before.
-    /// The result's senders are gone when all is done.
+    /// Invalidates the entries of nodes, ahead of those of evicted keys. This also cancels the effect of look-ups that were
+    /// answered earlier. The returned channel disconnects when all invalidations are done.
     ///
     /// The topmost directories go first. Each takes the entries below it along, and would otherwise hide the
     /// directory that `keep_directories` makes in its place. The kernel renews the entry of a removed file by itself,
@@ -137,7 +137,7 @@ impl KernelCache {
         }
     }
 
-    /// Waits for the entries that removals have left behind in tenants which are open again.
+    /// Waits for the invalidations that removals could not wait for, in the tenants whose fences have reopened since.
     pub(super) fn await_overdue_entries(&self) {
         let mut overdue = self.overdue.lock();
         let opened: Vec<_> = overdue.extract_if(.., |(tenant, _)| !self.is_being_removed(*tenant)).collect();
@@ -152,7 +152,7 @@ impl KernelCache {
         Arc::clone(&self.fenced_requests)
     }
 
-    /// Drops what the mount noted about nodes that are no more.
+    /// Drops this cache's notes about deleted nodes.
     pub(in crate::fuse) fn drop_notes(&self, gone: &[NodeId]) {
         for id in gone {
             self.replaced.lock().remove(id);

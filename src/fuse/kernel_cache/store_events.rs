@@ -1,8 +1,7 @@
-//! What the store tells the mount: entries that are gone or live for a shorter time than was said, tenants that were
-//! emptied, fences that opened.
+//! Passes the store's events on: deleted entries, shortened times to live, emptied tenants and reopened fences.
 //!
-//! The thread that listens waits for no lock that a request may hold which waits for a fence itself; such
-//! notifications go to a thread of their own.
+//! The listening thread must not wait for a kernel lock, whose holder may itself be waiting for a fence to open. So
+//! invalidations that need such a lock go to other threads.
 
 use std::sync::Arc;
 

@@ -11,8 +11,8 @@ use crate::os::device::Number;
 use crate::os::mounts;
 use crate::sync::spawn;
 
-/// Waits at most `wait` for that. The kernel also syncs the mount, which no signal ends, so this
-/// runs on a thread that holds none of the daemon's descriptors.
+/// Drops the unused entries, and waits at most `wait`. The kernel also syncs the mount, which no signal can interrupt, so
+/// this runs on a thread that shares none of the daemon's descriptors.
 pub(in crate::fuse) fn drop_unused_entries(
     device: BorrowedFd<'_>,
     mountpoint: &Path,

@@ -21,7 +21,7 @@ use crate::workers::Workers;
 /// The largest BATCH_FORGET that an event loop handles itself. When the kernel drops its cache, one can have a million nodes.
 const FORGOTTEN_INLINE: usize = 4096;
 
-/// Takes a reference for each answer that names a node, and gives it back.
+/// Raises a node's lookup count for each reply that names the node, and lowers it at FORGET.
 pub(super) struct LookupCounter {
     gate: Arc<Gate>,
     workers: Arc<Workers>,
@@ -48,7 +48,6 @@ impl LookupCounter {
         })
     }
 
-    /// FORGET.
     pub(super) fn forget(&self, ino: INodeNo, n: u64) {
         if ino.0 == REST {
             return self.gate.rest();
@@ -76,7 +75,7 @@ impl LookupCounter {
         if is_short { forget() } else { self.workers.run(forget) }
     }
 
-    /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
+    /// Raises a node's lookup count and runs `answer`. An error lowers the count again, since no FORGET will come.
     pub(super) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
         self.tree.retain(id)?;
         self.inodes.note_inode(id);

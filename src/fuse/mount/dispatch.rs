@@ -111,7 +111,7 @@ impl InHand<'_> {
         self.tickets.arrive(self.sender(req), call, self.inodes.node_or_nowhere(ino))
     }
 
-    /// Counts a request that somebody waits for.
+    /// The caller of a request. This also counts the request as one that a program waits for.
     fn sender(&self, req: &Request) -> Caller {
         self.workers.count_request();
         self.idmap.caller(req)
@@ -179,7 +179,7 @@ impl InHand<'_> {
     }
 }
 
-/// Refuses what is about an inode that only an earlier daemon knew: the kernel walks the path again, once.
+/// Returns ESTALE from a handler if the inode number died with an earlier daemon. The kernel then walks the path again.
 macro_rules! known {
     ($fs:ident, $ino:expr, $reply:ident) => {
         if $fs.inodes.is_an_earlier_daemons($ino) {
@@ -211,7 +211,7 @@ impl Filesystem for Dispatcher {
         self.end();
     }
 
-    /// What a caller waits for is done soon, or can be waited for by others: nothing is broken off.
+    /// Interrupts are not supported. A request either ends soon, or its wait checks for signals itself.
     fn interrupt(&self, _req: &Request, _request: RequestId) -> std::result::Result<(), Errno> {
         Err(Errno::ENOSYS)
     }
@@ -407,7 +407,7 @@ impl Filesystem for Dispatcher {
             return fs.opener.refuse_open(who, NOWHERE, fs.tickets.request_retry(who, NOWHERE), reply);
         }
         if who.arrival != Arrival::First {
-            // What it comes back for is this daemon's.
+            // A retry skips the gate, because only this daemon has the state that its first attempt prepared.
             return fs.opener.open(who, ino, flags, reply);
         }
         fs.gate.pass(who, Waiter::Open, reply, ReplyOpen::error, move |reply| {
@@ -415,7 +415,7 @@ impl Filesystem for Dispatcher {
         });
     }
 
-    /// Only where the kernel checks no permissions: those of root, then.
+    /// The kernel sends ACCESS only if it checks no permissions itself, and then only root can use the mount.
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         let fs = self.begin("access", Operation::Other, ino);
         known!(fs, ino, reply);
@@ -531,13 +531,13 @@ impl Filesystem for Dispatcher {
                     return reply.error(errno(&e));
                 }
                 let (source, flags) = match lock_owner {
-                    // A page that the kernel writes back comes with the flags of any descriptor.
+                    // The flags of a page's writeback may be those of any open descriptor, so they are ignored.
                     _ if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) => (Source::WriteBack, 0),
                     Some(_) => (Source::Uncached, flags.0),
                     None => (Source::Cached, flags.0),
                 };
                 fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
-                // A writer that skips the page cache sends no GETXATTR. Another event loop takes its next request.
+                // Prepare here, since an uncached writer sends no GETXATTR. Another loop takes its next request.
                 if offset == 0 && !fs.opens.is_passthrough() {
                     fs.publisher.prepare_next_temporary();
                 }
@@ -588,7 +588,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn opendir(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        // "No such request" makes the kernel open directories by itself from now on, and keep their listings.
+        // ENOSYS makes the kernel open directories by itself from now on, and cache their listings.
         reply.error(Errno::ENOSYS);
     }
 

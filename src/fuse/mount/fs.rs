@@ -42,11 +42,11 @@ use crate::workers::Workers;
 /// The filesystem, shared by the event loops. The rooms are dropped from the highest down, and the store last.
 pub(in crate::fuse) struct Fs {
     pub(crate) idmap: Idmap,
-    /// The kernel has sent INIT.
+    /// Whether the kernel has sent INIT.
     pub(crate) is_greeted: AtomicBool,
     pub(crate) hand_over: Arc<HandOver>,
     pub(crate) event_loops: Arc<EventLoops>,
-    /// Set in a stand-in.
+    /// `None` unless this daemon serves a stand-in.
     pub(crate) stand_in: Option<Arc<StandInScreen>>,
     pub(crate) opener: Arc<FileOpener>,
     pub(crate) resolver: Arc<NameResolver>,
@@ -81,7 +81,7 @@ tables!(Fs {
 });
 
 impl Fs {
-    /// The filesystem, before any kernel asks it.
+    /// Builds all rooms. No kernel is connected yet.
     pub(in crate::fuse) fn new(
         removals: Arc<Removals>,
         settings: &MountSettings,

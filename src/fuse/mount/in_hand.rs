@@ -1,7 +1,7 @@
 //! A handler's only way to the filesystem.
 //!
-//! Any request can hold its event loop for as long as the disk hangs. Another loop is called only if the request counts as in hand
-//! (`workers/standby.rs`). So [`Dispatcher`] keeps the filesystem private, and lends it with the guard that does this counting.
+//! Any request can block its event loop for as long as the disk hangs. A standby loop is woken only if that request is
+//! counted as running (`workers/standby.rs`). So [`Dispatcher`] lends the filesystem only with a guard that counts it.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,7 +16,7 @@ use crate::workers::request::{Context, Entered, Request};
 /// What the event loops call. `dispatch.rs` has its handlers.
 pub(super) struct Dispatcher(Arc<Fs>);
 
-/// The filesystem, for the time of one request.
+/// A guard that lends the filesystem to a handler, and counts its request as running until it is dropped.
 pub(super) struct InHand<'a> {
     fs: &'a Arc<Fs>,
     context: Option<Entered>,
@@ -42,7 +42,7 @@ impl Dispatcher {
         Dispatcher(Arc::clone(fs))
     }
 
-    /// Makes the dispatchers of further event loops. It does not keep the mount alive.
+    /// Returns a function that makes a dispatcher for an added event loop. The function does not keep the mount alive.
     pub(super) fn maker(fs: &Arc<Fs>) -> impl Fn() -> Option<Dispatcher> + use<> {
         let fs = Arc::downgrade(fs);
         move || fs.upgrade().map(Dispatcher)
@@ -91,7 +91,7 @@ impl Drop for InHand<'_> {
     fn drop(&mut self) {
         use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
         self.context = None;
-        // These make up a put or a get.
+        // These operations are steps of a put or a get, so the client's next request may follow at once.
         self.fs.workers.end_request(matches!(
             self.operation,
             Lookup | Getattr | Getxattr | Mkdir | Open | Create | Flush | Release | Rename | Unlink

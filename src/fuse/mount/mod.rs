@@ -1,4 +1,4 @@
-//! A mount's life: options, session, and an end that never hangs. This folder lies above all rooms, and alone knows `Fs`.
+//! Starts a mount, runs its session, and ends it without hanging. This folder lies above all rooms, and alone knows `Fs`.
 
 mod dispatch;
 mod fs;
@@ -36,7 +36,7 @@ use crate::sync::{Condvar, Mutex};
 use fs::Fs;
 use in_hand::Dispatcher;
 
-/// The rooms' tests build a filesystem.
+/// Lets the rooms' tests name the private `Fs`.
 #[cfg(test)]
 pub(super) type TestFs = Fs;
 
@@ -66,9 +66,9 @@ pub struct Stopper {
 #[derive(Default)]
 struct End {
     told: AtomicBool,
-    /// The connection is another daemon's now.
+    /// Whether the connection has been handed over to another daemon.
     left: AtomicBool,
-    /// How the session has ended, once it has.
+    /// The session's result, once it has ended.
     over: Mutex<Option<Result<()>>>,
     changed: Condvar,
 }
@@ -93,8 +93,8 @@ impl Stopper {
         self.end.left.load(Ordering::SeqCst)
     }
 
-    /// Lets go of the connection, for another daemon to take over, and ends; `run` returns soon after. A mount that
-    /// cannot be handed on goes on.
+    /// Lets go of the connection for another daemon to take over. `run` returns soon after. If the hand-over fails, this
+    /// daemon goes on serving.
     pub fn leave(&self) {
         let Some(hold) = &self.hold else {
             return log::warn!("SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise");
@@ -113,7 +113,7 @@ fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: boo
     let mut config = Config::default();
     config.mount_options = vec![
         MountOption::FSName(store.path().to_string_lossy().into_owned()),
-        // As a custom option: the crate leaves its own subtype option out when root mounts.
+        // This must be a custom option, since fuser leaves its own subtype option out when root mounts.
         MountOption::CUSTOM("subtype=fencefs".into()),
         MountOption::NoDev,
     ];
@@ -139,7 +139,7 @@ fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: boo
     }
     config.acl = if settings.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(loops.all);
-    // A connection that may be handed on is read through one descriptor, or it could not be let go of.
+    // A hand-over replaces the event loops' descriptor, so on a supervised connection they must all share one.
     config.clone_fd = !is_handed;
     config
 }
@@ -198,14 +198,14 @@ impl Mount {
         TenantDeclarer::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
     }
 
-    /// Tells what the mount alone knows of itself, whenever it is called.
+    /// Returns a function that reports the current facts about this mount, for the status.
     pub fn facts(&self) -> impl Fn() -> MountFacts + Send + Sync + 'static {
         let files = Arc::clone(&self.fs.virtual_files);
         move || files.facts(None)
     }
 
-    /// Mounts a store at `mountpoint`, instead of the dead mount of the connection `replaced` if there is one, or serves the
-    /// connection that was handed over; live when this returns.
+    /// Mounts a store at `mountpoint`, or serves the connection of `takeover`. If `replaced` names the connection of a dead
+    /// mount there, the new mount takes its place. The mount is live when this returns.
     #[deprecated(note = "fencefs no longer uses it; mount with the program `fencefs mount`")]
     pub fn new(
         removals: Arc<Removals>,
@@ -216,7 +216,7 @@ impl Mount {
         Mount::with_idmap(removals, place, settings, takeover, false, None)
     }
 
-    /// The same, with `--allow-idmap` and `--event-loops`.
+    /// Like [`Mount::new`], with the options `--allow-idmap` and `--event-loops`.
     pub(crate) fn with_idmap(
         removals: Arc<Removals>,
         (mountpoint, replaced): (&Path, Option<u32>),
@@ -243,7 +243,7 @@ impl Mount {
         let journal = takeover.as_ref().map(Takeover::known_file).transpose()?;
         let notes = takeover.as_ref().map(Takeover::known_file).transpose()?;
         let was_served = takeover.as_ref().is_some_and(Takeover::was_served);
-        // The journal lives as long as the connection. The kernel reuses a connection's number, but not the journal's inode.
+        // The journal's inode identifies the connection. Both live equally long, and the kernel reuses connection numbers.
         let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
         let inodes = match takeover.as_mut().zip(journal) {
             Some((takeover, journal)) => {
@@ -316,7 +316,7 @@ impl Mount {
         Ok(mount)
     }
 
-    /// Whether the kernel takes a backing file of this store from this process.
+    /// Tests passthrough with a file of this store. A failure turns it off, or is an error with `--passthrough on`.
     fn probe_passthrough(&self) -> Result<()> {
         let wanted = self.fs.settings.passthrough;
         if wanted == Passthrough::Off {
@@ -357,7 +357,7 @@ impl Mount {
         }
     }
 
-    /// Finds out which notifications the kernel lacks, and logs all that it lacks. They change nothing before the first request is read.
+    /// Tries each kind of notification, which is harmless before the first request, and logs what the kernel lacks.
     fn probe_notifications(&self) {
         let device = self.session.as_fd();
         let probes = [
@@ -375,12 +375,12 @@ impl Mount {
         }
     }
 
-    /// What was answered to the kernel's first message, where another daemon could take the connection over.
+    /// This daemon's answer to the kernel's INIT, which later daemons must repeat. `None` if no daemon can take over.
     pub fn answer(&self) -> Option<&[u8]> {
         self.answer.as_deref()
     }
 
-    /// What ends this mount from another thread.
+    /// Returns a handle that ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
         let hold = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
         let end = Arc::clone(&self.end);
@@ -434,11 +434,10 @@ mod tests {
     use crate::fuse::takeover::take::ConnectionInfo;
     use crate::store::Owner;
 
-    /// What a daemon of commit 88e8885 leaves to the next one.
+    /// The connections and the journal that a daemon of commit 88e8885 leaves to the next one.
     const OF_88E8885: &str = include_str!("../../../mount-tests/fixtures/taken-over-88e8885");
 
-    /// Whoever installs a later version goes on with the mount that the earlier one serves: files stay open, and who works in a directory
-    /// stays there.
+    /// After an upgrade, the new version takes over the old version's mount, so open files and working directories survive.
     #[test]
     fn a_mount_of_an_earlier_version_is_taken_over() {
         let dir = tempfile::tempdir().unwrap();

@@ -23,8 +23,8 @@ impl NameResolver {
         Ok(batch.answer(&batch.keys.iter().map(|key| find(key)).collect::<Vec<_>>()))
     }
 
-    /// Returns whether the key's value has a time to live, and fails if there is no value. Needs the permissions of a stat, and for
-    /// a use those of an open for reading.
+    /// Returns whether the key's value has a time to live, and fails if there is no value. The caller needs the permissions
+    /// of a stat. With `is_use` the key is marked as used, which also needs read permission.
     fn find_key(&self, caller: &BatchCaller, key: &[u8], is_use: bool) -> Result<bool> {
         let who = caller.who;
         let id = self.access.node_in_batch(caller, key)?;

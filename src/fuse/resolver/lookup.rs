@@ -1,4 +1,4 @@
-//! LOOKUP, and what the kernel asks of what it has found: GETATTR and READLINK.
+//! Serves LOOKUP, GETATTR, READLINK and ACCESS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,6 @@ use crate::os::kernel::Feature;
 use crate::store::{NOWHERE, NodeId};
 
 impl NameResolver {
-    /// LOOKUP.
     pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
         self.scheduler.wait_unlocked(self, who.tid, Some(request.parent), move |resolver| {
             resolver.lookup_now(who, request, reply)
@@ -61,7 +60,7 @@ impl NameResolver {
         }
     }
 
-    /// Answers what stands under a name, to be cached for `ttl` at most.
+    /// Answers the LOOKUP of a name. The kernel may cache the answer for at most `ttl`.
     fn lookup_in(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
         let mut unseen = self.writes.creating(at.dir, &*at.name);
         unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == Visibility::Hidden);
@@ -80,7 +79,8 @@ impl NameResolver {
         if unseen.is_empty() {
             return look(self);
         }
-        // A caller that does not find a new file may have been started to read it, or may be unlinking it.
+        // A new file is hidden from this caller. Check /proc for two exceptions: it was started to read the file, or
+        // unlinks it.
         let resolver = Arc::clone(self);
         self.workers.run_waiting(move || {
             for writing in unseen {
@@ -91,7 +91,7 @@ impl NameResolver {
         });
     }
 
-    /// What a thread finds under a name. A node is counted as referred to.
+    /// The entry that this caller sees under a name. If there is one, its node's lookup count is raised.
     pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
         self.inodes.adopt_name(dir, name);
         let creating = self.writes.creating(dir, name);
@@ -101,31 +101,31 @@ impl NameResolver {
             Some(found) => return found,
             None => {}
         }
-        // While the name is being created, the next close may change what it leads to.
+        // While a file is being created under the name, its close may change the entry, so the kernel must not cache it.
         let ttl = if creating.is_empty() && !self.is_stand_in { CACHE_TTL } else { NO_CACHE };
         let mut child = self.records.child(dir, name);
         while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
             match self.view.entry_of(who, id) {
-                // An unlink of a pathless key tells the kernel only of its place in `by-key`.
+                // Do not cache this path of a pathless key, since its unlink invalidates only its name in `by-key`.
                 Ok(found) if !self.tree.stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
                 Ok(found) => return Ok(found.at_most(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
-                // Replaced this very moment: the key is there all the time.
+                // The value was replaced just now. The key never went missing, so try its new node.
                 Err(_) => child = self.records.child(dir, name).filter(|now| *now != id),
             }
         }
         let ttl = ttl.min(longest_ttl(Feature::MissInvalidation));
-        // An expired key is there until the keeper comes, and what happens to it until then invalidates no negative entry.
+        // An expired key stays until the keeper deletes it. Its changes invalidate no negative entry, so cache none.
         Ok(TimedAttr { attr: negative(), ttl: if self.tree.is_absent(dir, name) { ttl } else { NO_CACHE } })
     }
 
-    /// LOOKUP's answer, for a thread that may be retrying: it is led to its own overwrite, or what it finds is held for it.
+    /// Like `resolve`, but a thread that retries after ESTALE finds its own overwrite, or has the value kept open.
     pub(crate) fn resolve_retry(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
         let Some(call) = self.tickets.begin_second_lookup(who, dir, name) else {
             return self.resolve(who, dir, name);
         };
         let at = EntryName::new(dir, name);
-        // The kernel would refuse the inode without telling the daemon, and the caller's next lookup would find it.
+        // Check permissions here. The kernel would refuse the inode silently, and the next lookup would still find it.
         let may_open = |own: &PendingWrite, flags| {
             self.access.may_use(who, own.node, own.file.ignoring_data(), flags).is_ok()
         };
@@ -157,7 +157,7 @@ impl NameResolver {
         Ok(seen)
     }
 
-    /// Opens what a second lookup has found, unless it is attached (a copy will replace it) or unverified (it may prove wrong).
+    /// Opens the value that a retry's lookup found, unless it is attached (a copy will replace it) or not verified yet.
     fn hold_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
         if let Some(open) = self.opens.node(node).filter(|_| self.tree.is_pending(node)) {
             let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
@@ -181,7 +181,7 @@ impl NameResolver {
         }
     }
 
-    /// READLINK. One that was replaced this very moment leads where it led, or where the new one does.
+    /// READLINK. For a link that was replaced just now, this returns either the old target or the new one.
     pub(crate) fn readlink(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<Vec<u8>> {
         let id = self.inodes.node(ino)?;
         let is_gone = |e: &Error| e.kind() == Kind::NotFound;
@@ -194,7 +194,6 @@ impl NameResolver {
         })
     }
 
-    /// GETATTR.
     pub(crate) fn getattr(
         self: &Arc<Self>,
         who: Caller,
@@ -212,8 +211,8 @@ impl NameResolver {
             Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v)),
         };
         let run = move |resolver: &Arc<Self>, _: &_| {
-            // lseek and read name their descriptor, which tells the new value from the old one on a shared inode. They
-            // need only the length. fstat names no descriptor.
+            // The GETATTR of an lseek or a read has a handle, which tells the new value from the old one on a shared inode.
+            // These calls need only the length. The GETATTR of an fstat has no handle.
             let handle = fh.and_then(|fh| resolver.opens.handle(fh.0));
             let written =
                 handle.as_ref().and_then(|h| h.writing.as_ref().filter(|w| h.replaces() || w.is_staged()));
@@ -250,7 +249,7 @@ impl NameResolver {
         }
     }
 
-    /// What access(2) asks for root, who may do anything but run a file that nobody may run.
+    /// access(2) for root, who may do anything except execute a file that has no execute bit.
     pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
         let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
         let attr = self.view.attr_of(id, who)?.attr;

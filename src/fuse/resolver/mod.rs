@@ -1,4 +1,4 @@
-//! `NameResolver` tells the kernel what stands under a name: in look-ups, listings and GETATTR.
+//! `NameResolver` answers look-ups, listings and GETATTR.
 //! It owns no state.
 //! It may call the rooms `RecordLender`, `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`,
 //! `RetryTickets`, `AccessControl`, `NodeView` and `LookupCounter`.

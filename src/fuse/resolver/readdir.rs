@@ -1,10 +1,10 @@
-//! Listings of directories: some entries at a time, until the kernel has asked in vain for more.
+//! Lists directories, one batch of entries for each request. An empty reply ends the listing.
 //!
-//! A place in a listing is a cookie, which has in it whose it is. The next daemon goes on with those of one that let go in order,
-//! where the store has kept them; any other listing must be begun again.
+//! A position in a listing is a *cookie*, marked with the daemon that gave it. After a clean hand-over, the next daemon
+//! accepts the old cookies if the store has kept them. Otherwise the listing must be started again.
 //!
-//! A new file is listed before it is published, for who finds it by its name. So while there are any, each process has a listing of its
-//! own, and the kernel keeps none.
+//! An unpublished new file is listed for the processes that can find it by name. So while a directory has such files,
+//! listings differ between processes, and the kernel must cache none.
 //!
 //! # Listings (docs/reference/files.md)
 //!
@@ -56,7 +56,7 @@ impl Listing {
 /// A reply that is being filled. An empty one ends the listing.
 struct Page {
     reply: Listing,
-    /// The cookie after which it begins.
+    /// The cookie after which this reply begins.
     at: u64,
     /// The cookie of each entry, and the length of its name.
     entries: Vec<(u64, usize)>,
@@ -65,7 +65,7 @@ struct Page {
 }
 
 impl Page {
-    /// Adds an entry; whether the reply was full.
+    /// Adds an entry. Returns `true`, without adding it, if the reply is full.
     fn add(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
         let offset = if cookie < FIRST_COOKIE { cookie } else { self.marker.mark(cookie) };
         let is_full = match &mut self.reply {
@@ -89,15 +89,16 @@ struct EarlyEntry {
 }
 
 impl NameResolver {
-    /// READDIR and READDIRPLUS, once the last closes that may be on their way in the directory have ended.
+    /// READDIR and READDIRPLUS. They first wait for the last closes of written files that may be pending in the directory.
     pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
         let dir = self.inodes.node(ino).ok();
         self.scheduler.once_closed(
             self,
             dir.map(|dir| self.scheduler.closing_at(dir, None)).unwrap_or_default(),
             move |resolver| {
-                // A lookup may wait for the disk, and a start or the listing of a new file for the kernel.
-                // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
+                // These cases leave the event loop. READDIRPLUS may wait for the disk, and a listing's start or an
+                // unpublished file for an invalidation. Expired keys, and names too long for `by-key`, are skipped in any
+                // number.
                 let is_slow = matches!(reply, Listing::Plus(_))
                     || offset == 0
                     || resolver.tree.has_expiry()
@@ -125,7 +126,7 @@ impl NameResolver {
         });
     }
 
-    /// Adds a directory's entries behind `offset` until the reply is full.
+    /// Adds a directory's entries after `offset` until the reply is full.
     fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut Page) -> Result<()> {
         let (dir, above, early) = match self.inodes.inode(ino) {
             Inode::Node(id) => {
@@ -138,7 +139,7 @@ impl NameResolver {
             Inode::Virtual(v) if v.is_by_key() => {
                 let keys = self.access.pathless_keys(v)?;
                 self.tree.note_listed(keys);
-                // No change of these keys is noted, so the kernel must keep no listing of them.
+                // Changes of these keys invalidate nothing, so the kernel must cache no listing of them.
                 self.cache.spoil_listing(ino);
                 (keys, self.inodes.virtual_ino(v.above()), Vec::new())
             }
@@ -150,7 +151,7 @@ impl NameResolver {
                 return Ok(());
             }
         };
-        // Tenants stand in the order in which the start found them.
+        // The root's cookies die with their daemon, since tenants are listed in the order in which each start finds them.
         let cookies = self.inodes.cookies_of(dir);
         let by_key = self.inodes.virtual_number(ino).is_some();
         let mut at = if offset < FIRST_COOKIE {
@@ -175,11 +176,11 @@ impl NameResolver {
             let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative() };
             let seen = match reply.reply {
                 Listing::Plain(_) => return reply.add(cookie, &shown, &bare, NO_CACHE),
-                // Values are misses only for now, and the kernel caches the listing.
+                // A failed disk causes misses only for a time. The kernel caches the listing, so keep the entry.
                 Listing::Plus(_) if self.disk.is_disk_failed() => self.unreadable(node, bare),
                 Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable(node, bare)),
             };
-            // If it vanished, the listing goes on without it.
+            // Skip an entry that has vanished meanwhile.
             let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {
                 return false;
             };
@@ -188,7 +189,7 @@ impl NameResolver {
             }
             let is_full = reply.add(cookie, &shown, &attr, if by_key { NO_CACHE } else { ttl });
             if is_full {
-                // The kernel did not get it, and has no reference to give back.
+                // The entry did not fit, so the kernel will send no FORGET for it.
                 self.lookups.release_node(self.inodes.node_or_nowhere(attr.ino), 1);
             }
             is_full
@@ -197,7 +198,7 @@ impl NameResolver {
             let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
-                    // One with the same place was published just now.
+                    // An early entry with the same cookie was published just now, and is added below.
                     if entry.cookie < cookie
                         && add(entry.cookie, entry.node, FileType::RegularFile, &entry.name)
                     {
@@ -216,14 +217,14 @@ impl NameResolver {
         }
     }
 
-    /// An entry that is there, but whose attributes cannot be read. The kernel lists one with an impossible length, keeps nothing of it,
-    /// and gives the reference back (`parse_dirplusfile`). Inode number 0 would say the same, but older C libraries skip such entries.
+    /// Attributes for an entry that exists but cannot be read. The kernel lists an entry with an impossible size, caches
+    /// nothing, and sends FORGET (`parse_dirplusfile`). Inode number 0 would do that too, but older C libraries skip it.
     fn unreadable(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
         self.lookups
             .with_lookup(node, || Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare })))
     }
 
-    /// Notes that a directory is listed; the new files there that this caller sees. While there are any, the kernel keeps no listing.
+    /// Notes that a directory is listed, and returns its unpublished new files that this caller may see, in cookie order.
     fn note_listing(&self, who: Caller, id: NodeId) -> Vec<EarlyEntry> {
         self.cache.note_listed(id);
         let created = self.writes.creating(id, None);
@@ -238,7 +239,7 @@ impl NameResolver {
             } else if self.records.child(id, &name).is_none()
                 && let Ok(cookie) = self.tree.place_in_listing(writing.node)
             {
-                // Of several who write it one is the file.
+                // Several writers may be creating the same name, which is listed only once.
                 early.insert(name.clone(), EarlyEntry { cookie, node: writing.node, name });
             }
         }

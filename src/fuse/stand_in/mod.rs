@@ -113,7 +113,7 @@ impl StandInScreen {
         self.enforce(self.judge(who, asked, about), who, reply, fail)
     }
 
-    /// Notes the name of a CREATE. Its unlink need not wait, or the clean-up after each refused put would.
+    /// Remembers a CREATE's name, so that a program which cleans up after a refused put need not wait in its unlink.
     pub(super) fn note_created(&self, who: Caller, name: &RequestName) {
         if let Ok(entry) = self.access.named(who, name) {
             self.created.lock().put((entry.at.dir, entry.at.name), ());
@@ -152,7 +152,7 @@ impl StandInScreen {
         }
     }
 
-    /// The entry of this name, if a stand-in has seen it created and now lacks it.
+    /// The entry of this name, if its put was refused: the stand-in saw a CREATE for it, but has no such file.
     fn refused_put(&self, who: Caller, name: &RequestName) -> Option<EntryName> {
         let at = self.access.named(who, name).ok()?.at;
         let was_created = self.created.lock().contains(&(at.dir, at.name.clone()));
@@ -165,7 +165,7 @@ impl StandInScreen {
         self.refused_put(who, name).map_or(Ok(()), |at| self.stand_in_state.supersede_name(at.dir, &at.name))
     }
 
-    /// Has the kernel release the directory's lock and walk the path again, so that the call waits there.
+    /// Answers ESTALE, so that the kernel unlocks the directory and walks the path again. The call then waits in that walk.
     fn wait_in_retry(&self, who: Caller, name: &RequestName) -> Verdict {
         // The kernel retries a call only once, and without RESEND the hand-over needs that retry.
         if kernel::lacks(Feature::Resend) {

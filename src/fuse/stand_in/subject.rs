@@ -1,4 +1,4 @@
-//! Finds what a request to a stand-in is about.
+//! Classifies the file or name in a request, so that the stand-in's table (`control/stand_in.rs`) can treat the request.
 
 use fuser::INodeNo;
 
@@ -16,7 +16,7 @@ use crate::store::ROOT;
 pub(in crate::fuse) enum About<'a> {
     Inode(INodeNo),
     Name(&'a RequestName),
-    /// A name that the request makes or replaces, and the kind of what gets it.
+    /// A name that the request creates or replaces, and the kind of the new node.
     NewName(&'a RequestName, RecordKind),
 }
 
@@ -59,13 +59,14 @@ impl StandInScreen {
         }
     }
 
-    /// During a scan this reads the drive, also on the event loop. Another loop takes over if the read is slow.
+    /// Whether the store may have an entry of this name that the caller must not replace. During a scan this reads the
+    /// drive, also on the event loop. Another loop takes over if the read is slow.
     fn is_protected(&self, who: Caller, name: &RequestName, kind: RecordKind) -> bool {
         let Ok(entry) = self.access.named(who, name) else { return false };
         self.stand_in_state.protects(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
-    /// The stand-in has all tenants and all of `.fencefs`, so only other names can be missing wrongly.
+    /// Whether the store could have a key of this name. The stand-in itself has all tenants and all of `.fencefs`.
     fn may_name_key(&self, name: &RequestName) -> bool {
         match self.inodes.inode(name.parent) {
             Inode::Node(dir) => dir != ROOT && !self.inodes.reserves(dir, &name.name),
@@ -91,7 +92,7 @@ impl StandInScreen {
     }
 }
 
-/// The subject for something that the stand-in has.
+/// The subject for a file or directory that exists in the stand-in.
 fn subject_of(is_directory: bool, never_evicts: bool) -> Subject {
     match (is_directory, never_evicts) {
         (true, true) => Subject::UnevictableDirectory,

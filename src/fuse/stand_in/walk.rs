@@ -52,7 +52,7 @@ impl StandInScreen {
         }
     }
 
-    /// Notes a caller whom a directory's permissions have admitted, since the store may have others.
+    /// Notes that a stand-in's directory has admitted this caller, since the store's directory may be stricter.
     fn note_search(&self, who: Caller, dir: NodeId) {
         let settings = &self.settings;
         // With these options, the stored owners and modes do not decide.
@@ -61,7 +61,7 @@ impl StandInScreen {
         }
         let credentials = who.credentials();
         let user = User::of(&credentials);
-        // A capability admits its holder in the store too. A caller whom the permissions do not admit has one.
+        // Skip callers with a capability, which also works in the store. One whom the mode denies must have one.
         if !credentials.searches_everywhere() && self.stand_in_state.may_search(&user, dir) {
             self.inodes.note_search(dir, user);
         }
@@ -78,7 +78,7 @@ impl StandInScreen {
             Some(Purpose::List) => Asked::Readdir,
             Some(Purpose::RemoveDirectory) => Asked::Rmdir,
             Some(Purpose::Unlink) => Asked::Unlink,
-            // The call may be an unlink.
+            // The caller's system call is unknown and may be an unlink, so it must wait.
             None if self.subject_in_stand_in(who, about) == Subject::Unseen => return Verdict::Hold,
             Some(Purpose::Other) | None => asked,
         };

@@ -19,9 +19,9 @@ use crate::os::shared_words::SharedWords;
 /// The highest number that the kernel gives.
 const HIGHEST: u32 = i32::MAX as u32;
 
-/// The word that says whether the notes are complete. The word before it is the journal's.
+/// The index of the word that says whether the notes are complete. Word 0 is the journal's head.
 const MARK: usize = 1;
-/// The value of that word, which no text has.
+/// The value of that word if the notes are complete. No journal text of an older daemon can look like it.
 const COMPLETE: u64 = 0xffba_c41d_0000_0001;
 /// The word with the number that was registered last.
 const LAST: usize = 2;
@@ -29,7 +29,7 @@ const LAST: usize = 2;
 const USED: usize = 3;
 const FIRST_SLOT: usize = 4;
 
-/// How many numbers are tried at least after a daemon that noted none, since they may have just begun again at 1.
+/// After a daemon that kept no notes, at least this many numbers are tried, since the numbers may have just wrapped.
 const LEAST_TRIED: u32 = 1 << 16;
 
 /// How many steps lead upwards from one number to another.
@@ -50,12 +50,12 @@ pub(super) struct Note {
 }
 
 impl Note {
-    /// As `newest`: up to the first number of the next daemon.
+    /// A value of `newest` which says that the range reaches up to the next daemon's first number.
     const OPEN: u32 = u32::MAX;
-    /// What stands for the files of a daemon that noted none.
+    /// The note that stands for all files of a daemon that kept no notes.
     const UNKNOWN: Note = Note { oldest: 0, newest: Note::OPEN };
 
-    /// A slot without a note is 0.
+    /// Decodes a slot's word. `None` for 0, which marks a free slot.
     fn of(word: u64) -> Option<Note> {
         (word != 0).then_some(Note { oldest: (word >> 32) as u32, newest: word as u32 })
     }
@@ -68,7 +68,7 @@ impl Note {
         distance(self.oldest, self.newest) + 1
     }
 
-    /// The same numbers, as the daemon sees them whose own begin with `first`.
+    /// Gives an open-ended note its end, for a daemon whose own numbers begin at `first`.
     fn ended_before(self, first: u32) -> Note {
         match self {
             Note::UNKNOWN => {
@@ -81,7 +81,7 @@ impl Note {
     }
 }
 
-/// A note and its place.
+/// A note, and the index of its word in the shared mapping.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slot {
     at: usize,
@@ -102,7 +102,7 @@ pub(super) struct BackingNotes {
 tables!(BackingNotes { free, inherited });
 
 impl BackingNotes {
-    /// Opens the notes in a journal whose text this daemon has written anew.
+    /// Opens the notes in the journal's file. This daemon must have rewritten the journal's text already.
     pub(super) fn open(file: &File, was_served: bool) -> Result<BackingNotes> {
         let shared = SharedWords::map(file, postponed::PAGE_START)?;
         let words = shared.words();

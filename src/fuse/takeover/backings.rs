@@ -21,7 +21,7 @@ use crate::os::backing::Registrar;
 use crate::os::device::close_backing;
 use crate::sync::spawn;
 
-/// How far beyond its last number this daemon's own may be while an earlier daemon's number is tried.
+/// A guessed number is not released if it is up to this far beyond this daemon's last one, since it may be its own by then.
 const OWN_MARGIN: u32 = 1 << 20;
 
 /// The registered files of a connection that another daemon may take over.
@@ -132,7 +132,7 @@ fn release_note(
     first: u32,
     release: &mut impl FnMut(u32) -> Option<()>,
 ) -> Option<()> {
-    // The kernel gives out no number that is in use, but a longer note has free ones too.
+    // A note of one number is safe to release, since the kernel reuses no registered number. A range may include our own.
     let is_exact = slot.note.count() == 1;
     let may_be_own = |number| distance(first, number) <= distance(first, notes.last()) + OWN_MARGIN;
     loop {

@@ -1,8 +1,8 @@
-//! A connection to the kernel that outlives the daemons that serve it: made, mounted and kept by who supervises them.
+//! A FUSE connection that outlives its daemons. The supervisor creates it, mounts it and keeps it open.
 //!
-//! Whoever keeps it reads nothing from it but its first message and answers nothing. A daemon serves it through a
-//! descriptor of its own ([`super::take`]); when that daemon dies, what it had taken fails, and what comes afterwards
-//! waits in the kernel for the next one.
+//! The supervisor reads only the kernel's first message, INIT, and answers nothing. Each daemon serves the connection
+//! through its own descriptor ([`super::take`]). When a daemon dies, the requests that it had read fail, and later ones
+//! wait in the kernel for the next daemon.
 
 use std::fs::File;
 use std::io::Write;
@@ -22,31 +22,31 @@ use crate::os::mounts::{detached, number_of, put_in_place};
 use crate::os::privileges::{CONTAINER_OPTIONS, is_root};
 use crate::os::{device, lock_exclusive, memory_file};
 
-/// The least that the kernel takes for a buffer is 8 KiB.
+/// The size of the buffer for reading INIT. The kernel refuses a buffer below 8 KiB.
 const FIRST_MESSAGE_BYTES: usize = 16 << 10;
 
-/// A connection, and the mount that is made of it.
+/// A FUSE connection and its mount.
 #[derive(Debug)]
 pub struct Connection {
     device: OwnedFd,
-    /// Until it has a place in the tree.
+    /// The detached mount, until it is attached to a mountpoint.
     mount: Option<OwnedFd>,
     number: u32,
     first_message: Vec<u8>,
     answer: Option<Vec<u8>>,
     next: Incarnation,
     known: File,
-    /// Ends it, also where the kernel still holds a thread of a daemon that has it open.
+    /// The fusectl file that aborts the connection. It works even if a daemon's thread is stuck in the kernel.
     abort: Option<File>,
-    /// Another supervisor keeps it too, so dropping it does not end it.
+    /// Whether another supervisor keeps the connection too. If so, dropping this does not abort it.
     is_shared: bool,
 }
 
 impl Connection {
-    /// Makes a connection whose mount nobody sees yet.
+    /// Creates a connection with a detached mount, which no program sees yet.
     ///
     /// # Errors
-    /// [`Kind::NotPermitted`] without root and `CAP_SYS_ADMIN`; what the kernel says.
+    /// [`Kind::NotPermitted`] without root and `CAP_SYS_ADMIN`, or any other error from the kernel.
     pub fn new(store: &Path, settings: &MountSettings) -> Result<Connection> {
         let device = device::open_device()?;
         let mount = detached(&device, store, settings).map_err(|e| match e {
@@ -85,12 +85,12 @@ impl Connection {
         })
     }
 
-    /// Keeps a connection whose supervisor is gone. `handed` is what its last daemon was given, and `answer` what that answered the kernel.
+    /// Adopts a connection whose supervisor is gone. Its last daemon was given `handed`, and gave `answer` to INIT.
     pub fn take_up(device: OwnedFd, handed: ConnectionInfo, answer: Vec<u8>, known: File) -> Connection {
         Connection::inherit(device, handed, Some(answer), known)
     }
 
-    /// The same. Without an `answer`, no daemon can take the connection over.
+    /// Like [`Connection::take_up`], but `answer` is optional. Without it, no daemon can take the connection over.
     pub(crate) fn inherit(
         device: OwnedFd,
         handed: ConnectionInfo,
@@ -113,12 +113,12 @@ impl Connection {
         }
     }
 
-    /// The number of its device: the minor one in mountinfo, and its directory in fusectl.
+    /// The connection's number, which is the minor device number in mountinfo and the directory's name in fusectl.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// What the next daemon gets: this and [`Connection::device`]. `None`: no daemon can take it over any more.
+    /// Describes the connection for the next daemon, which also needs [`Connection::device`]. `None` if none can take over.
     pub fn hand(&mut self) -> Option<ConnectionInfo> {
         let incarnation = self.next;
         let is_first = incarnation == Incarnation::default();
@@ -129,7 +129,7 @@ impl Connection {
         Some(self.info_for(incarnation))
     }
 
-    /// The same for a daemon before which an interim daemon may serve. It never gets the number of a first daemon.
+    /// Like [`Connection::hand`], if an interim daemon may serve first. The result is never the first incarnation.
     pub(crate) fn hand_after_interim(&mut self) -> Option<ConnectionInfo> {
         let mut handed = self.hand()?;
         if handed.incarnation == Incarnation::default() {
@@ -139,7 +139,7 @@ impl Connection {
         Some(handed)
     }
 
-    /// What an interim daemon gets.
+    /// Describes the connection for an interim daemon.
     pub(crate) fn hand_to_interim(&self) -> ConnectionInfo {
         self.info_for(self.next.for_interim(uuid::Uuid::new_v4().as_u128() as u16))
     }
@@ -155,49 +155,49 @@ impl Connection {
         }
     }
 
-    /// Notes what its first daemon answered the kernel, which every later one must stand by.
+    /// Notes the first daemon's answer to INIT, which every later daemon must match.
     pub fn note_answer(&mut self, answer: Vec<u8>) {
         self.answer = Some(answer);
     }
 
-    /// The descriptor that each daemon is given to take its own from.
+    /// The descriptor from which each daemon clones its own.
     pub fn device(&self) -> BorrowedFd<'_> {
         self.device.as_fd()
     }
 
-    /// Whether neither the kernel nor an administrator has ended it.
+    /// Whether the connection still works, so that neither the kernel nor an administrator has ended it.
     pub fn is_alive(&self) -> bool {
         let mut polled = [PollFd::new(&self.device, PollFlags::empty())];
         let now = rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 };
         rustix::event::poll(&mut polled, Some(&now)).is_ok() && !polled[0].revents().contains(PollFlags::ERR)
     }
 
-    /// Whether its daemon has let go of it in order, or is about to.
+    /// Whether the daemon has let go of the connection in a clean hand-over, or is about to.
     pub fn was_let_go(&self) -> bool {
         Connection::is_let_go(&self.known)
     }
 
-    /// The same for the connection that has this journal.
+    /// Like [`Connection::was_let_go`], for the connection that has this journal.
     pub(crate) fn is_let_go(known: &File) -> bool {
         journal::has_ended(known)
     }
 
-    /// Says whether another supervisor would serve it if this one ended.
+    /// Sets whether another supervisor would keep the connection if this one ended.
     pub(crate) fn set_shared(&mut self, is_shared: bool) {
         self.is_shared = is_shared;
     }
 
-    /// Closes it without ending it, for another supervisor keeps it too.
+    /// Closes this descriptor without aborting the connection, because another supervisor keeps it too.
     pub(crate) fn leave(mut self) {
         self.is_shared = true;
     }
 
-    /// Whether the mount has no place in the tree yet.
+    /// Whether the mount is not yet attached to a mountpoint.
     pub fn is_unseen(&self) -> bool {
         self.mount.is_some()
     }
 
-    /// Gives the mount its place, instead of that of the connection `replaced` where it is still there.
+    /// Attaches the mount at `mountpoint`. It replaces the mount of the connection `replaced`, if that is still there.
     pub fn attach(&mut self, mountpoint: &Path, replaced: Option<u32>) -> Result<()> {
         self.mount.take().map_or(Ok(()), |mount| put_in_place(mount, mountpoint, replaced))
     }
@@ -213,7 +213,7 @@ impl Drop for Connection {
         if self.is_shared {
             return;
         }
-        // Gone already: it was unmounted.
+        // The write fails if the mount was unmounted already.
         if let Some(Err(e)) = self.abort.as_ref().map(|mut abort| abort.write_all(b"1")) {
             log::debug!("the FUSE connection has ended already: {e}");
         }

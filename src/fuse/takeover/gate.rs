@@ -36,7 +36,7 @@ struct HeldOpen {
 #[derive(Default)]
 pub(in crate::fuse) struct Gate {
     closed: AtomicBool,
-    /// Opens that wait, while it is closed.
+    /// The held opens. `None` while the gate is open.
     held: Mutex<Option<Vec<HeldOpen>>>,
     resting: Mutex<Resting>,
     changed: Condvar,
@@ -47,7 +47,7 @@ tables!(Gate { held });
 #[derive(Default)]
 struct Resting {
     loops: usize,
-    /// How often the loops were sent back to work.
+    /// How many times the resting loops were woken. A change of this count ends their rest.
     woken: u64,
 }
 
@@ -92,7 +92,7 @@ impl Gate {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Serves what was held, and holds nothing more.
+    /// Opens the gate, and serves the requests that it held.
     pub(crate) fn open(&self) {
         self.closed.store(false, Ordering::Release);
         let held = self.held.lock().take();
@@ -132,7 +132,7 @@ impl Gate {
         }
     }
 
-    /// For an event loop: rests until it is sent back to work, or the process ends.
+    /// Blocks the calling event loop until [`Gate::wake`] is called, or the process ends.
     pub(in crate::fuse) fn rest(&self) {
         let mut resting = self.resting.lock();
         let before = resting.woken;
@@ -141,7 +141,7 @@ impl Gate {
         self.changed.wait_while(&mut resting, |resting| resting.woken == before);
     }
 
-    /// Returns whether so many loops rest within `wait`.
+    /// Waits at most `wait` until `loops` event loops rest. Returns whether they do.
     pub(crate) fn wait_for_rest(&self, loops: usize, wait: Duration) -> bool {
         let mut resting = self.resting.lock();
         !self.changed.wait_while_for(&mut resting, |r| r.loops < loops, wait).timed_out()

@@ -26,7 +26,7 @@ struct State {
 
 tables!(State { requests });
 
-/// The held requests of a mount.
+/// The requests that a stand-in keeps waiting.
 #[derive(Default)]
 pub(in crate::fuse) struct HeldRequests(Arc<Mutex<State>>);
 
@@ -43,7 +43,7 @@ impl HeldRequests {
         }
     }
 
-    /// Leaves the requests to the next daemon. A kernel that cannot send them again retries a path after ESTALE.
+    /// Leaves the requests to the next daemon. If the kernel cannot resend them, they get ESTALE, which makes it retry.
     pub(crate) fn pass_on(&self) {
         for held in self.0.lock().requests.drain(..) {
             if kernel::lacks(Feature::Resend) {

@@ -1,18 +1,18 @@
-//! One connection to the kernel and several daemons: how each takes over from the last.
+//! How several daemons serve one FUSE connection in turn, each taking over from the last.
 //!
-//! `fencefs mount --supervise` makes the connection (`connection`) and keeps its descriptor; each daemon is its child
-//! and takes a descriptor of its own (FUSE_DEV_IOC_CLONE). When a daemon dies, the kernel fails what was read through
-//! that one, and keeps everything else for the next (`take`). One that is asked to make way (SIGUSR1) lets go in
-//! order (`../hand_over/`).
+//! `fencefs mount --supervise` makes the connection (`connection`) and keeps its descriptor. Each daemon is its child, and
+//! clones a descriptor of its own (FUSE_DEV_IOC_CLONE). When a daemon dies, the kernel fails the requests that it had read,
+//! and keeps the others for the next daemon (`take`). On SIGUSR1, a daemon hands over cleanly (`../hand_over/`).
 //!
-//! Nothing older is believed. The connection's epoch is raised before the store is opened, so the kernel looks every
-//! entry up again; before Linux 6.16 its cache is swept instead (`sweep`). Numbers of inodes and of open files have their daemon's number in their upper bits
-//! (`inodes/incarnation.rs`); an earlier one's are ESTALE, upon which the kernel walks a path again. Only directories keep
-//! theirs, or working directories and bind mounts would be lost (`inodes/journal.rs`). Backing ids
-//! of earlier daemons are closed, or they would keep the blocks of evicted records (`backings`).
+//! Nothing that the kernel cached under an earlier daemon is trusted. The connection's epoch is raised before the store is
+//! opened, so the kernel looks every entry up again. Before Linux 6.16 its cache is swept instead (`sweep`). Inode numbers
+//! and handles carry their daemon's number (`inodes/incarnation.rs`). An earlier daemon's get ESTALE, and the kernel walks
+//! the path again. Only directories keep their numbers, or working directories and bind mounts would be lost
+//! (`inodes/journal.rs`). Earlier daemons' backing ids are closed, or they would keep the blocks of evicted records
+//! (`backings`).
 //!
-//! Where a connection cannot be taken over, the next mount is moved *beneath* the dead one (MOVE_MOUNT_BENEATH) when it
-//! answers, and the dead one is detached: no moment shows the directory below.
+//! If a connection cannot be taken over, the next mount is moved *beneath* the dead one (MOVE_MOUNT_BENEATH) once it
+//! answers, and the dead one is detached. So the directory under the mount is never visible.
 //!
 //! # After a daemon's death (docs/reference/operations.md)
 //!

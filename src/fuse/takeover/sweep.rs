@@ -18,7 +18,7 @@ use crate::sync::spawn;
 
 /// How long the start waits for unused entries to be dropped. The kernel then syncs the mount, which may wait for this daemon.
 const DROP_WAIT: Duration = Duration::from_secs(2);
-/// When the attributes are dropped once more. A thread may apply the last daemon's answer late, if it had no processor.
+/// The delay until the attributes are dropped again, since a client thread may apply the last daemon's answer late.
 const SECOND_PASS: Duration = Duration::from_secs(1);
 
 /// Sweeps the kernel's cache of the mount at `mountpoint`. `inodes` are all numbers that the kernel may have.

@@ -1,12 +1,12 @@
-//! How a daemon takes over a connection that another one has served, or that nobody has yet.
+//! How a daemon takes over a supervisor's connection, whether or not another daemon has served it.
 //!
-//! The kernel says its first message once. The one who keeps the connection has it, and each daemon's FUSE library gets it
-//! through a socket, as if it came from the kernel; its answer goes to the kernel the first time, and must be the same
-//! every time after that. Then the connection takes the socket's place.
+//! The kernel sends INIT only once. The supervisor keeps that message, and each daemon feeds it to fuser through a socket.
+//! The first daemon's answer goes to the kernel, and every later daemon's answer must match it. The connection's descriptor
+//! then replaces the socket.
 //!
-//! What the kernel remembers of an earlier daemon's is worth nothing: entries are looked up again, because the
-//! connection's epoch is raised before the store is opened, or its cache is swept ([`super::sweep`]); numbers of inodes and of open files are
-//! recognised ([`crate::fuse::inodes::incarnation`]) and refused as stale.
+//! The kernel's cache from earlier daemons is invalidated before the store is opened: the connection's epoch is raised, or
+//! the cache is swept ([`super::sweep`]). Their inode numbers and handles are recognised
+//! ([`crate::fuse::inodes::incarnation`]) and get ESTALE.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -31,13 +31,13 @@ const MOST_ANSWER_BYTES: usize = 4096;
 /// What a daemon is told of the connection that it gets. Its text form stands on the daemon's command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionInfo {
-    /// Which daemon of the connection it is.
+    /// The sequence number of the daemon that gets the connection.
     pub incarnation: Incarnation,
     /// The connection's number in fusectl.
     pub connection: u32,
     pub(super) first_message: Vec<u8>,
     pub(super) answer: Option<Vec<u8>>,
-    /// The file by which one daemon tells the next what the kernel knows.
+    /// The path of the journal, in which one daemon tells the next which inode numbers the kernel has.
     pub(super) known: String,
 }
 
@@ -73,7 +73,7 @@ impl FromStr for ConnectionInfo {
 #[derive(Debug)]
 pub struct Takeover {
     handed: ConnectionInfo,
-    /// The supervisor's descriptor: only what was read through it can be answered through it.
+    /// The supervisor's descriptor. INIT was read through it, and so can only be answered through it.
     kept: OwnedFd,
     own: OwnedFd,
     known: File,
@@ -82,13 +82,13 @@ pub struct Takeover {
 }
 
 impl ConnectionInfo {
-    /// Takes a descriptor of its own of the connection behind `kept`, and has the kernel forget what it was told. To be
-    /// called before the store is opened: nothing that changes there must meet what was remembered before.
+    /// Clones a descriptor of the connection `kept`, and invalidates the kernel's cache. Call this before the store is
+    /// opened, so that no change in the store can leave an outdated entry in that cache.
     pub fn take(self, kept: OwnedFd) -> Result<Takeover> {
         self.take_at(kept, None)
     }
 
-    /// The same, also before Linux 6.16 if `mountpoint` is given.
+    /// Like [`ConnectionInfo::take`]. With a `mountpoint` it also works before Linux 6.16, by sweeping the kernel's cache.
     pub(crate) fn take_at(self, kept: OwnedFd, mountpoint: Option<&Path>) -> Result<Takeover> {
         let own = device::clone_connection(kept.as_fd())?;
         let known = OpenOptions::new().read(true).write(true).open(&self.known);
@@ -118,7 +118,7 @@ impl ConnectionInfo {
         self.answer.is_some()
     }
 
-    /// A session that has heard the kernel's first message, and what it answered.
+    /// Starts a fuser session by replaying the kernel's INIT to it. Returns the session and its answer.
     pub(in crate::fuse) fn greet<F: Filesystem>(
         &self,
         fs: F,
@@ -135,17 +135,17 @@ impl ConnectionInfo {
         Ok((session, answer))
     }
 
-    /// Whether a daemon that answers so can go on with what the kernel agreed on with the first one.
+    /// Whether this answer to INIT is compatible with the answer that the kernel got from the first daemon.
     pub(in crate::fuse) fn permits(&self, answer: &[u8]) -> bool {
         self.answer.as_ref().is_none_or(|first| agree(first, &binding_part(answer)))
     }
 
-    /// The number of its connection.
+    /// The connection's number in fusectl.
     pub fn connection(&self) -> u32 {
         self.connection
     }
 
-    /// The process ID of the supervisor that keeps the connection, or did.
+    /// The process ID of the supervisor that keeps the connection, or that kept it when this was written.
     pub fn keeper(&self) -> Option<u32> {
         self.known.strip_prefix("/proc/")?.split('/').next()?.parse().ok()
     }
@@ -172,7 +172,7 @@ impl Takeover {
         self.handed.was_served()
     }
 
-    /// Which daemon this is.
+    /// This daemon's sequence number on the connection.
     pub fn incarnation(&self) -> Incarnation {
         self.handed.incarnation
     }
@@ -188,14 +188,14 @@ impl Takeover {
         Some(InitFlags::from_bits_retain(u64::from(high_flags) << 32).contains(InitFlags::FUSE_ALLOW_IDMAP))
     }
 
-    /// Where to write down what the next daemon is to know.
+    /// Duplicates the descriptor of the journal's file.
     pub(in crate::fuse) fn known_file(&self) -> Result<File> {
         self.known
             .try_clone()
             .map_err(|e| Error::os("cannot duplicate the descriptor of the supervisor's list of inodes", e))
     }
 
-    /// A session that serves it, and the answer that the next daemon must give as well.
+    /// Starts the session that serves the connection. Also returns the answer to INIT that the next daemon must match.
     pub(in crate::fuse) fn session<F: Filesystem>(
         self,
         fs: F,
@@ -220,8 +220,8 @@ impl Takeover {
     }
 }
 
-/// An answer without the flag that refuses file handles. The first daemon's choice of it holds, whatever a later one answers. Daemons
-/// up to version 0.4 do not set it, and would refuse to follow an answer that has it.
+/// An answer to INIT without `FUSE_NO_EXPORT_SUPPORT`, for which only the first daemon's choice counts. Daemons up to
+/// version 0.4 do not set that flag, and would refuse to take over after an answer that has it.
 fn binding_part(answer: &[u8]) -> Vec<u8> {
     let mut answer = answer.to_vec();
     let flag = (InitFlags::FUSE_NO_EXPORT_SUPPORT.bits() >> 32) as u32;
@@ -229,20 +229,20 @@ fn binding_part(answer: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// Where a request's header has its number.
+/// The bytes of a request's header that hold its unique id.
 const REQUEST_NUMBER: std::ops::Range<usize> = 8..16;
-/// Where an answer to the first message says which minor version of the interface the daemon speaks: behind its header and the major one.
+/// The bytes of an answer to INIT that hold the protocol's minor version. They follow the header and the major version.
 const MINOR: std::ops::Range<usize> = 20..24;
-/// Where it limits background requests. The limits of the first daemon hold.
+/// The bytes of an answer to INIT that limit background requests. The first daemon's limits stay in force.
 const BACKGROUND_LIMITS: std::ops::Range<usize> = 32..36;
-/// Where it has the upper half of its flags.
+/// The bytes of an answer to INIT that hold the upper half of its flags.
 const HIGH_FLAGS: std::ops::Range<usize> = 48..52;
-/// Where it says on how many filesystems the mount may stand. That of the first daemon holds, and serves the next one as well.
+/// The bytes of an answer to INIT that hold the stacking depth. The first daemon's depth stays, and suits later ones.
 const STACK_DEPTH: std::ops::Range<usize> = 52..56;
-/// Versions that differ in features which a daemon must ask for: the messages are the same.
+/// Minor versions of the FUSE protocol that have the same messages, and differ only in features that a daemon must ask for.
 const ALIKE: std::ops::RangeInclusive<u32> = 40..=44;
 
-/// Whether a daemon that answers the kernel so can go on where one has answered `first`.
+/// Whether a daemon that gives this `answer` to INIT can take over from a daemon that answered `first`.
 fn agree(first: &[u8], answer: &[u8]) -> bool {
     let split = |answer: &[u8]| {
         let mut rest = answer.to_vec();

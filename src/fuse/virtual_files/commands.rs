@@ -35,7 +35,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 type Finish = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
 
-/// Lines that are being run, and who gets their replies.
+/// Command lines that are being run, and the open file that gets their replies.
 struct Running {
     batch: Batch,
     who: Caller,
@@ -45,7 +45,7 @@ struct Running {
 }
 
 impl VirtualFiles {
-    /// Carries lines out, adds their replies to the open file, and calls `finish`. Not for the event loop.
+    /// Runs command lines, adds their replies to the open file, and calls `finish`. Do not call this on the event loop.
     pub(super) fn run_lines(
         self: &Arc<Self>,
         file: VirtualIno,
@@ -54,7 +54,7 @@ impl VirtualFiles {
         finish: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
         let lines_before = self.streams.count_lines(fh.0, &lines.text);
-        // The kernel has let these lines be written.
+        // The kernel has accepted the write, so the mount is not read-only.
         let restrictions = Restrictions { is_confined: lines.is_confined, is_read_only: false };
         let batch = Batch::new(lines.text, lines_before, restrictions);
         self.continue_lines(Running { batch, who: lines.who, file, fh, finish: Box::new(finish) });
@@ -103,7 +103,7 @@ impl VirtualFiles {
         self.streams.waits.park(self.streams.waits.changes(), due, Box::new(check));
     }
 
-    /// The outcome of a wait that must end whatever becomes of its removal.
+    /// The error that ends a wait early, because of a signal or a hand-over. `None` if the wait may go on.
     fn interruption(&self, who: Caller, wait: &RemovalWait) -> Option<Result<()>> {
         if calling_thread::is_asked_to_stop(who.tid) {
             // After EINTR, shells and runtimes repeat the write, which would request another removal.

@@ -43,7 +43,7 @@ use crate::scope::{Generation, Scope};
 use crate::store::{Eviction, FeedEvent, NodeAttr};
 use crate::sync::spawn;
 
-/// Most events that wait for the feed's thread. Every reader misses those beyond.
+/// The most events that are queued for the feed's thread. Further events are dropped, for all readers.
 const MOST_QUEUED: usize = 16_384;
 /// Most readers that one user has on one feed.
 const MOST_READERS: usize = 64;
@@ -132,7 +132,7 @@ impl VirtualFiles {
             change(reader);
             if reader.is_ready() && !was_ready {
                 wakes = true;
-                // The notifier stays: epoll does not ask again after a read.
+                // Keep the notifier, since epoll does not poll again after a read.
                 polled.extend(reader.polled.clone());
             }
         }
@@ -142,7 +142,7 @@ impl VirtualFiles {
     }
 
     fn feed_eviction(&self, eviction: &Eviction) {
-        // A reader that is told must not find the key in the kernel's cache.
+        // A reader that learns of the eviction must not find the key in the kernel's cache any more.
         self.cache.forget_attributes(eviction.node);
         let may_list = self.may_list(eviction);
         let line = eviction_line(eviction);
@@ -161,7 +161,7 @@ impl VirtualFiles {
         });
     }
 
-    /// Who could list an evicted key: reading its directory, and searching those above.
+    /// Returns a test of whether a user could list the evicted key: read its directory, and search the directories above.
     fn may_list(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
         let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
@@ -183,7 +183,7 @@ impl VirtualFiles {
         }
     }
 
-    /// READ of a feed.
+    /// Serves a READ of `.fencefs/events`.
     pub(super) fn read_feed(
         self: &Arc<Self>,
         tid: u32,

@@ -11,10 +11,10 @@ use crate::os::access::Credentials;
 
 pub(super) struct Reader {
     pub(super) who: Credentials,
-    /// Whose feed it is; `None` at the root.
+    /// The tenant whose feed is read. `None` for the feed at the root, which covers all tenants.
     pub(crate) tenant: Option<Tenant>,
     pub(super) backlog: Backlog,
-    /// It gets no more events, and end of file after its backlog.
+    /// If set, the reader gets no more events, and end of file after its backlog.
     pub(super) has_ended: bool,
     pub(super) polled: Option<PollNotifier>,
 }
@@ -32,12 +32,12 @@ pub(super) struct Readers(pub(super) Mutex<HashMap<u64, Reader>>);
 tables!(Readers { 0 });
 
 impl Readers {
-    /// Takes the notifiers of all who poll.
+    /// Takes the notifiers of all readers that wait in a poll.
     pub(super) fn take_polled(&self) -> Vec<PollNotifier> {
         self.0.lock().values_mut().filter_map(|reader| reader.polled.take()).collect()
     }
 
-    /// What a read returns now; `None` if it has to wait.
+    /// Takes up to `size` bytes of a reader's backlog. `None` if the read has to wait.
     pub(super) fn take(&self, handle: u64, size: u32) -> Option<Vec<u8>> {
         let mut readers = self.0.lock();
         let Some(reader) = readers.get_mut(&handle) else { return Some(Vec::new()) };

@@ -61,7 +61,7 @@ use crate::store::survivors::Survivors;
 use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
-/// JSON objects, one a line.
+/// Formats JSON objects, one on each line.
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
     let mut text = String::new();
     for object in objects {
@@ -80,7 +80,6 @@ fn no_such_file() -> Error {
     Error::new(Kind::NotFound, "no such file in .fencefs")
 }
 
-/// Serves `.fencefs`.
 pub(super) struct VirtualFiles {
     streams: Streams,
     access: Arc<AccessControl>,
@@ -139,7 +138,7 @@ impl VirtualFiles {
         })
     }
 
-    /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
+    /// The attributes of a virtual file. Its owner, and who may write to `control`, follow the directory above `.fencefs`.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
         let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.tree.node_in_slot(v.scope) };
         let above = dir.and_then(|d| self.tree.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
@@ -151,7 +150,7 @@ impl VirtualFiles {
                 let attr = Attr { mode: 0o666, ..Attr::default() };
                 return super::reply::plain(self.inodes.virtual_ino(v), FileType::Socket, &attr);
             }
-            // At the root each command is judged by its user.
+            // Anybody may write to the root's control file, since each command is checked against its user.
             VirtualFile::Control if is_root_scope => (FileType::RegularFile, 0o666),
             VirtualFile::Control => {
                 let writers = above.mode & 0o222;
@@ -186,7 +185,7 @@ impl VirtualFiles {
         Ok(FileAttr { ino: self.inodes.twin_ino(file), ..self.virtual_attr(file) })
     }
 
-    /// by-key belongs to a tenant, the fleet to the whole mount.
+    /// Whether this `.fencefs` has the file. Only a tenant's has `by-key`, and only the root's has `fleet`.
     fn is_there(&self, v: VirtualIno) -> bool {
         let of_tenant = matches!(self.access.tenant_of_scope(v), Ok(Some(_)));
         match v.what {
@@ -218,7 +217,7 @@ impl VirtualFiles {
             VirtualFile::Control => open(),
             // The status grows with the number of tenants, and must answer even when the whole pool waits for the disk.
             VirtualFile::Status => self.workers.run_waiting(open),
-            // The others ask the ledger, whose coordinator or disk may be slow, or start a thread.
+            // Opening the other files may be slow: it reads the ledger, from etcd or the disk, or starts the feed's thread.
             _ => self.workers.run(open),
         }
     }
@@ -254,7 +253,7 @@ impl VirtualFiles {
         Ok(FileHandle(handle))
     }
 
-    /// What the mount knows of itself; for a tenant, of what is that tenant's.
+    /// The facts about this mount for the status. With a `tenant`, only that tenant's unlinked bytes are counted.
     pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
             passthrough: self.opens.is_passthrough(),
@@ -267,7 +266,6 @@ impl VirtualFiles {
         report::status(&self.removals, self.facts(tenant), tenant).map(|status| lines([status]))
     }
 
-    /// READ of a virtual file.
     pub(super) fn read_virtual(
         self: &Arc<Self>,
         who: Caller,
@@ -288,7 +286,7 @@ impl VirtualFiles {
         self.once_ended(who, v, fh, move |files, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
-                // A tenant's own file speaks of it alone; of one that is gone there is nothing to say.
+                // A tenant's control file shows only that tenant's status, which is empty if the tenant is gone.
                 let status = || files.access.tenant_of_scope(v).and_then(|t| files.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
                 files.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
@@ -296,7 +294,7 @@ impl VirtualFiles {
         });
     }
 
-    /// POLL of a virtual file. An error of the line that this ends is in its reply.
+    /// POLL of a virtual file. It runs the caller's unfinished line, whose error appears only among the replies.
     pub(super) fn poll_virtual(
         self: &Arc<Self>,
         who: Caller,
@@ -314,7 +312,6 @@ impl VirtualFiles {
         });
     }
 
-    /// FLUSH of a virtual file.
     pub(super) fn flush_virtual(
         self: &Arc<Self>,
         who: Caller,
@@ -325,7 +322,7 @@ impl VirtualFiles {
         let who = who.with_host_ids();
         let Some(opener) = self.streams.opener_if_begun(fh.0, who) else { return reply.ok() };
         if process::fate(who.tid) != process::ThreadExit::Ordinary {
-            // It did not get to the end of its line, and `tenant=a` may have been meant to go on.
+            // The writer was killed in mid-line. Drop the line, since `tenant=a` may be the start of a longer name.
             self.streams.take_begun(fh.0, who);
             return reply.ok();
         }
@@ -335,7 +332,7 @@ impl VirtualFiles {
         self.once_ended(who, v, fh, move |_, ended| reply.answer(ended.inspect_err(log_late_failure)));
     }
 
-    /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
+    /// RELEASE of a virtual file. The unfinished lines are run now, since no writer can complete them any more.
     pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
@@ -347,7 +344,7 @@ impl VirtualFiles {
         reply.ok();
     }
 
-    /// Goes on when the line that somebody has begun is carried out, with what came of it: its end is where it is.
+    /// Runs the caller's unfinished line as it stands, if there is one, and then calls `then` with the result.
     fn once_ended(
         self: &Arc<Self>,
         who: Caller,
@@ -358,12 +355,12 @@ impl VirtualFiles {
         let Some(begun) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
         let files = Arc::clone(self);
         self.workers.run(move || {
-            // The container is that of the write: a close cannot look it up.
+            // Use the container that was found at the write, since it cannot be looked up during a close.
             files.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
         });
     }
 
-    /// WRITE to a virtual file: commands.
+    /// WRITE to a virtual file. Only the control file accepts writes, which are command lines.
     pub(super) fn write_virtual(
         self: &Arc<Self>,
         who: Caller,
@@ -375,11 +372,11 @@ impl VirtualFiles {
         if !v.is_control() {
             return reply.error(fuser::Errno::EPERM);
         }
-        // A command may evict: never on the event loop.
+        // A command may evict, so it must not run on the event loop.
         let data = data.to_vec();
         let files = Arc::clone(self);
         self.workers.run(move || {
-            // Now: an unfinished line may be carried out when its writer is gone.
+            // Identify the writer now, since an unfinished line may run after its writer has exited.
             let who = who.identified();
             let length = data.len() as u32;
             let is_confined = files.is_confined(who, v);
@@ -391,8 +388,8 @@ impl VirtualFiles {
         });
     }
 
-    /// Whether a writer is uid 0 and has only the rights of the tenant's owner. One that the daemon cannot see counts as such,
-    /// except in a view, which has no other control file.
+    /// Whether a writer is root without CAP_SYS_ADMIN, and so gets only the rights of the tenant's owner. A root whose
+    /// capabilities are unknown is confined too, except on a single-tenant mount, which has no other control file.
     fn is_confined(&self, who: Caller, v: VirtualIno) -> bool {
         let is_view = self.settings.tenant.is_some();
         who.uid == 0
@@ -414,7 +411,7 @@ impl VirtualFiles {
         ioctl::execute(&self.removals, &self.asker(who, v)?, restrictions, command, argument)
     }
 
-    /// Who asks, through this control file.
+    /// The caller's credentials, and the tenant of the control file that it uses.
     fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_scope(v)? })
@@ -425,12 +422,12 @@ impl VirtualFiles {
         self.streams.openers()
     }
 
-    /// Leaves the reads and writes that wait to the next daemon.
+    /// Leaves the waiting reads and writes unanswered, for the next daemon.
     pub(super) fn abandon(&self, wait: Duration) {
         self.streams.abandon(wait);
     }
 
-    /// Ends the waits, when the mount is gone.
+    /// Ends the waiting reads and writes, once the mount is gone.
     pub(super) fn end(&self) {
         self.streams.end();
     }

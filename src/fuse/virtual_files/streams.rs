@@ -1,12 +1,12 @@
-//! Open virtual files: what is still to be read of each, and the replies of the control files.
+//! The state of open virtual files: their unread text, and the replies of the control files.
 //!
-//! A command is carried out when its newline is written. One that has none yet waits in its open file, apart for each user who
-//! writes there: half a command does nothing, and nobody ends another's. It is whole as well when its writer reads or polls,
-//! or closes what he opened; a process that was only lent the descriptor may be followed by another that goes on.
+//! A command runs when its newline is written. Until then it waits in its open file, separately for each user, so no user
+//! can complete another's line. It also runs when its writer reads or polls the file, or when the process that opened the
+//! file closes it. A close by another process does not count, since yet another may continue the line.
 //!
-//! Replies belong to the open file that asked, as a stream, whatever its offset. A removal that was accepted gives a
-//! second line when an attempt at it has ended; a read that comes before that waits, without a thread. A fresh open that
-//! only reads gets the replies to that user's latest command in that control file, so that `echo ... > control; cat control` works.
+//! Replies form a stream in the open file that asked, whatever its offset. An accepted removal gives a second line when an
+//! attempt at it ends, and an earlier read waits for that without a thread. A fresh open that only reads gets the replies
+//! to the user's latest command in that control file, so that `echo ... > control; cat control` works.
 //!
 //! # Lines and replies (docs/reference/control-file.md)
 //!
@@ -61,7 +61,7 @@ use crate::workers::parked::Parked;
 use crate::workers::pool::Pool;
 use crate::workers::timer::Timer;
 
-/// A user at one control file: what root of a container asks in a tenant's is not what root of the host asks.
+/// A user at one control file. A container's root at a tenant's file thus gets other replies than the host's root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Asker {
     pub(super) uid: u32,
@@ -71,35 +71,35 @@ pub(super) struct Asker {
 
 /// For how many askers the latest replies are kept.
 const MOST_ASKERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-/// How long one read waits. It then ends as by a signal, so that a program which was told to end can: interrupts do not
-/// reach the daemon.
+/// How long one read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reading
+/// program.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// Text that was written to a control file and has not run yet.
 #[derive(Debug, Clone)]
 pub(super) struct Written {
-    /// Who wrote of it last.
+    /// The caller that wrote the last part of the text.
     pub(super) who: Caller,
-    /// Some of it is from a root that has only the rights of the tenant's owner.
+    /// Whether some of the text comes from a confined root, which has only the rights of the tenant's owner.
     pub(super) is_confined: bool,
     pub(super) text: Vec<u8>,
 }
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The thread that opened it.
+    /// The thread that opened the file.
     opener: u32,
     /// The number of its virtual inode.
     file: u64,
-    /// What each user has begun to write.
+    /// The unfinished line of each user, which has no newline yet.
     begun_lines: Vec<Written>,
-    /// Newlines that were written so far.
+    /// How many newlines were written so far.
     lines: usize,
-    /// What is still to be read, and to come.
+    /// The unread text, and the removals whose result is still to be added to it.
     replies: Replies,
-    /// This open file has asked something itself, or was given the latest replies.
+    /// Whether the stream has its own content. If not, the first read gets the user's latest replies.
     begun: bool,
-    /// Whom the kernel wants to be told of a line.
+    /// The kernel's notifier of a poll that waits for the next line.
     polled: Option<PollNotifier>,
 }
 
@@ -129,7 +129,7 @@ pub(super) struct Streams {
     /// The threads on which those writes ask the ledger.
     pub(super) questions: Pool,
     pub(super) twins: Mutex<Twins>,
-    /// They do not count as open files: no hand-over waits for them.
+    /// The readers of the event feed. They do not count as open files, so no hand-over waits for them.
     pub(super) feed: Readers,
     incarnation: Incarnation,
 }
@@ -153,16 +153,16 @@ impl Streams {
         }
     }
 
-    /// Another daemon is asked: nobody who waits is answered.
+    /// Leaves the waiting requests unanswered at a hand-over, so that the kernel sends them to the next daemon.
     pub(super) fn abandon(&self, wait: Duration) {
         self.reads.abandon(wait);
-        // The next daemon does not know their handles, so it refuses the resent writes and runs no line twice.
+        // The next daemon does not know these handles, so it refuses the resent writes and runs no line twice.
         self.waits.abandon(wait);
-        // They poll the next daemon, whose answer to their read is ESTALE.
+        // Wake the feed's pollers. They then poll the next daemon, which answers their read with ESTALE.
         self.tell(self.feed.take_polled());
     }
 
-    /// The mount is gone: so are those who wait.
+    /// Ends the waiting reads and writes, once the mount is gone.
     pub(super) fn end(&self) {
         self.reads.end();
         self.waits.end();
@@ -174,7 +174,7 @@ impl Streams {
         self.incarnation.mark(tables.next)
     }
 
-    /// A new open file with this text; one without is a stream.
+    /// Registers an open file with a fixed `text`, or a control file's stream if that is `None`. Returns its handle.
     pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
         let handle = self.new_handle();
         let mut tables = self.tables.lock();
@@ -184,13 +184,13 @@ impl Streams {
         handle
     }
 
-    /// The length of the longest text that is open under a virtual inode.
+    /// The length of the longest unread text among the open files of a virtual inode. `None` if it is not open.
     pub(super) fn longest_text(&self, file: u64) -> Option<usize> {
         let tables = self.tables.lock();
         tables.streams.values().filter(|s| s.file == file).map(|s| s.replies.text.len()).max()
     }
 
-    /// Counts the lines of a text that is about to run; how many the open file had before.
+    /// Counts the lines of a text that is about to run. Returns how many lines the open file had before.
     pub(super) fn count_lines(&self, handle: u64, text: &[u8]) -> usize {
         let mut tables = self.tables.lock();
         let Some(stream) = tables.streams.get_mut(&handle) else { return 0 };
@@ -204,13 +204,13 @@ impl Streams {
         self.tables.lock().streams.iter().map(|(handle, stream)| (*handle, stream.opener)).collect()
     }
 
-    /// Nobody has the file open any more; the lines that were begun and not carried out.
+    /// Forgets an open file after its last close. Returns its unfinished lines, which have not run.
     pub(super) fn close(&self, handle: u64) -> Vec<Written> {
         self.twins.lock().close(handle);
         self.tables.lock().streams.remove(&handle).map(|s| s.begun_lines).unwrap_or_default()
     }
 
-    /// Adds what somebody writes to what he has begun; the lines that are whole by that.
+    /// Appends a write to its user's unfinished line. Returns the lines that are now complete, and keeps the rest.
     pub(super) fn take_lines(&self, handle: u64, mut written: Written) -> Written {
         let mut tables = self.tables.lock();
         let Some(stream) = tables.streams.get_mut(&handle) else { return written };
@@ -229,7 +229,7 @@ impl Streams {
         written
     }
 
-    /// Takes the line that somebody has begun, as the whole that it is now.
+    /// Takes this user's unfinished line, to be run as it stands or dropped.
     pub(super) fn take_begun(&self, handle: u64, who: Caller) -> Option<Written> {
         let mut tables = self.tables.lock();
         let lines = &mut tables.streams.get_mut(&handle)?.begun_lines;
@@ -243,7 +243,7 @@ impl Streams {
         self.tables.lock().streams.get(&handle).filter(has_begun).map(|stream| stream.opener)
     }
 
-    /// Reads a text.
+    /// Reads a file with a fixed text, at an offset.
     pub(super) fn read_at(&self, handle: u64, offset: u64, size: u32, reply: ReplyData) {
         let tables = self.tables.lock();
         let Some(stream) = tables.streams.get(&handle) else { return reply.error(Errno::EBADF) };
@@ -253,7 +253,7 @@ impl Streams {
         reply.data(&text[from..to]);
     }
 
-    /// Reads a stream. A user who has asked nothing yet is given what `fresh` says.
+    /// Reads a control file's replies. A user who has written no command yet gets the text that `fresh` returns.
     pub(super) fn read(
         &self,
         handle: u64,
@@ -297,13 +297,13 @@ impl Streams {
         self.reads.park(seen, Instant::now() + READ_WAIT, Box::new(attempt));
     }
 
-    /// Adds the replies to a command.
+    /// Adds a command's replies to its open file, and keeps them as the asker's latest.
     pub(super) fn add(&self, handle: u64, asker: Asker, replies: Replies) {
         let mut tables = self.tables.lock();
         let mut polled = None;
         if let Some(stream) = tables.streams.get_mut(&handle) {
             if stream.replies.text.len() > MOST_WAITING_BYTES {
-                // Nobody reads: the oldest replies go.
+                // Nobody is reading the replies, so drop the unread ones.
                 stream.replies.text.clear();
             }
             stream.replies.text.extend_from_slice(&replies.text);
@@ -311,7 +311,7 @@ impl Streams {
             stream.begun = true;
             polled = stream.polled.take();
         }
-        // A write of blank lines, as a shell makes of the end of a text, has asked nothing.
+        // A write of only blank lines, as shells make at the end of a text, must not replace the latest replies.
         if !replies.text.is_empty() {
             tables.latest.put(asker, replies);
         }
@@ -319,7 +319,7 @@ impl Streams {
         self.tell(polled);
     }
 
-    /// Whether anybody waits for the end of an attempt.
+    /// Whether any stream or latest reply still waits for the result of this removal.
     fn awaits(&self, generation: Generation) -> bool {
         let tables = self.tables.lock();
         let mut all =
@@ -327,7 +327,7 @@ impl Streams {
         all.any(|replies| replies.removals.contains(&generation))
     }
 
-    /// Adds the line of an attempt that ended wherever it is awaited.
+    /// Adds `line`, the result of an attempt at a removal, to all replies that wait for it.
     fn add_end(&self, generation: Generation, line: &str) {
         let mut tables = self.tables.lock();
         for (_, latest) in &mut tables.latest {
@@ -340,7 +340,7 @@ impl Streams {
         self.tell(polled);
     }
 
-    /// A line has come: whoever reads or polls goes on.
+    /// Wakes the waiting reads and the `polled` notifiers, after a line was added.
     pub(super) fn tell(&self, polled: impl IntoIterator<Item = PollNotifier>) {
         self.reads.change();
         for notifier in polled {
@@ -365,11 +365,11 @@ impl Streams {
 }
 
 impl VirtualFiles {
-    /// Tells whoever waits for a removal how it is, if an attempt at it has ended: it may have done so before anybody
-    /// waited.
+    /// Reports a removal's result to the streams that wait for it, if an attempt has ended already. The attempt may have
+    /// ended before they began to wait.
     pub(super) fn tell_if_ended(&self, generation: Generation) {
         let Ok(request) = self.removals.request(&RequestName::Generation(generation)) else { return };
-        // Others may still have to acknowledge it.
+        // This store's part is enough, although other hosts may still have to acknowledge the removal.
         if request.state == RequestState::Failed || self.removals.is_over_here(&request) {
             self.tell_end(&request);
         }
@@ -395,7 +395,7 @@ pub(in crate::fuse) fn report_outcomes(files: &Arc<VirtualFiles>) {
         let files = weak.clone();
         let reporter = Arc::clone(&reporter);
         let report = move || files.upgrade().iter().for_each(|files| report_outcome(files, generation));
-        // By way of the timer: the caller holds a lock that the report needs.
+        // Go through the timer's thread, since the caller holds a lock that the report needs.
         timer.upgrade().map(|timer| timer.once(Instant::now(), move || reporter.run(report))).is_some()
     });
 }

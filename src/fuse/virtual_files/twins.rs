@@ -40,11 +40,11 @@ impl Twins {
         }
     }
 
-    /// The twin for a thread's look-up. Twins take turns, since earlier callers may be about to open theirs.
+    /// Chooses the twin for a thread's look-up. Twins rotate, since earlier callers may be about to open theirs.
     pub(super) fn look_up(&mut self, thread: u32, file: u64) -> u16 {
         let written: HashSet<u16> =
             self.writers.values().filter(|(of, _)| *of == file).map(|(_, twin)| *twin).collect();
-        // The threads of another PID namespace all have the number 0, so their second open could not be told.
+        // The threads of another PID namespace all have the id 0, so their second open could not be recognised.
         let can_be_sent_back =
             thread != 0 && !self.sent_back.contains(&thread) && Instant::now() >= self.settles_at;
         if can_be_sent_back && !written.contains(&0) {
