@@ -153,7 +153,7 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let (base, opening) = open_base(root, settings, pending)?;
-        // Each room borrows only earlier ones.
+        // Each room is given only rooms that were built before it.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
@@ -441,7 +441,7 @@ impl Store {
     }
 }
 
-/// The exported calls, which go to one part each.
+/// The exported calls. Each forwards to one room or part.
 impl Store {
     /// The store's directory.
     pub fn path(&self) -> &Path {

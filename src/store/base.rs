@@ -14,7 +14,7 @@ use crate::store::report::sizing::Sizing;
 use crate::store::root::run_state::RunState;
 use crate::store::root::store_root::StoreRoot;
 
-/// The parts from which each room takes those that it uses. The list exists only while the store is built.
+/// The parts from which each room's constructor takes those that it uses. This struct exists only while the store is built.
 pub(super) struct BaseParts {
     pub(super) disk: Arc<Disk>,
     pub(super) horizon: Arc<Horizon>,

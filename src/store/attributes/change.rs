@@ -71,7 +71,7 @@ impl AttributeWriter {
         self.records.tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
     }
 
-    /// Durably sets or removes such an attribute.
+    /// Durably sets or removes an attribute that [`AttributeWriter::tenant_attribute`] reads.
     pub(crate) fn set_tenant_attribute(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
         crate::at_once::may_block("a sync")?;
         self.records.tenant_epoch_of(id)?.top.with(|top| {

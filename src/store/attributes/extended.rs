@@ -30,7 +30,7 @@ impl AttributeWriter {
         attribute: (&str, &[u8]),
         mode: XattrMode,
     ) -> Result<()> {
-        // The reservation may evict, so it cannot run under the key's lock. It must not evict for a key that is gone.
+        // Reserving may evict, so it runs without the key's lock. Check the key first, so as not to evict in vain.
         drop(self.records.lock_key_to_change(id)?.ok_or_else(Error::no_key)?);
         let _reservation = self.reserve_for_attribute(id, attribute.1)?;
         self.change_attributes(id, |file| self.write_attribute(file, attribute, mode))

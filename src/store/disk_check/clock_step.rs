@@ -1,7 +1,7 @@
 //! Keeps synced values trusted after the clock was set back.
 //!
-//! The creation time of such a value lies in the future, where it cannot be told from that of a value which is yet to be
-//! written. So each gets the flag of a value that was synced by itself, before the horizon returns to the present.
+//! Such a value's creation time lies in the future, so it looks like a value that is written later and not synced yet. So
+//! each such value gets the `synced` flag in its record, before the horizon is moved back to the present.
 //!
 //! # A clock that is set back (docs/reference/operations.md)
 //!

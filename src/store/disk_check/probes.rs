@@ -124,7 +124,7 @@ impl DiskCheck {
         health.note_checked();
     }
 
-    /// Has the disk probed now, and waits until a check has ended. Returns false if the checks have stopped.
+    /// Requests a probe of the disk, and waits until a check has ended. Returns false if the checks have stopped.
     pub(crate) fn await_probe(&self) -> bool {
         let health = self.disk.health();
         let began = Instant::now();
@@ -144,7 +144,7 @@ impl DiskCheck {
         parts.into_iter().try_for_each(|part| self.require_part(part))
     }
 
-    /// An error of the disk is left for the probe to find.
+    /// Fails if `name` is missing from the store. An I/O error is ignored here, since the probe reports it.
     fn require_part(&self, name: &str) -> Result<()> {
         let Ok(None) = self.root.dir.stat(name) else { return Ok(()) };
         let store = self.root.path.display();
@@ -192,7 +192,7 @@ impl DiskCheck {
         health.damaged().into_iter().map(drop_one).fold(Ok(()), Result::and)
     }
 
-    /// The status is public, so the error names no key.
+    /// Deletes a value if a write error has damaged it. The error names no key, since all tenants can read the status.
     fn drop_if_lost(&self, id: NodeId) -> Result<()> {
         self.records.drop_if_lost(id).map_err(|e| {
             log::warn!("cannot check a value after a write error: {e}");
@@ -200,14 +200,14 @@ impl DiskCheck {
         })
     }
 
-    /// A stand-in reports its missing drive as the disk's failure.
+    /// The disk's health for the status. A stand-in reports its missing drive as the disk's failure.
     pub(crate) fn disk_status(&self) -> DiskStatus {
         let status = self.disk.health().status();
         let failure = self.disk.missing_drive().map(|drive| drive.failure()).or(status.failure);
         DiskStatus { failure, ..status }
     }
 
-    /// Reports a request that failed with an error of the disk, and has the disk checked unless it is merely full.
+    /// Reports a request that failed with a disk error. Requests a check, unless the disk is full or a record is corrupt.
     pub(crate) fn note_disk_error(&self, error: &Error) {
         if error.is_filesystem_quota() {
             self.capacity.note_filesystem_quota();
@@ -227,7 +227,7 @@ impl DiskCheck {
         }
     }
 
-    /// Sets `last_error`. The status is public, so `cause` names no key. The store's path is in the mount table too.
+    /// Sets `last_error`, which all tenants can read, so `cause` names no key. The store's path is public anyway.
     fn note_disk_cause(&self, cause: &str, is_failure: bool) {
         let advice = if is_failure { " (the kernel's log says more)" } else { "" };
         self.errors

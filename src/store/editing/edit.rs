@@ -130,7 +130,7 @@ impl ValueEditor {
             let linked = index.linked(id).is_ok();
             (index.add_writers(id, -1), linked)
         };
-        // A put waits for the value while the register lists it, so it leaves that only once it can be evicted.
+        // Puts wait for a value that `Writes` lists as edited, so unlist it only now that it is evictable.
         self.writes.forget_edited(id);
         if left? > 0 {
             return Ok(());

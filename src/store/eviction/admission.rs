@@ -2,9 +2,9 @@
 //!
 //! - A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for room that is
 //!   about to come.
-//! - The room of a waiting put stays its own. A later put frees its own room instead, and waits for the earlier one
-//!   only if both cannot fit at once.
-//! - On the disk, evicted bytes count as coming (`space/disk_room.rs` acts on that).
+//! - Room that a waiting put has freed is set aside for that put. A later put frees its own room, and waits for the
+//!   earlier one only if both cannot fit at once.
+//! - Evicted bytes that the filesystem has not freed yet count as *coming* (`space/disk_room.rs` waits for them).
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::store::index::waiting::{Place, Standing};
 use crate::store::metering::tally::{Obstacle, Tally};
 use crate::store::quotas::limit::{Level, Limit};
 
-/// One limit, as a put finds it.
+/// The state of one limit at the moment when a put checks it.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Room {
     pub(in crate::store) level: Level,
@@ -21,9 +21,9 @@ pub(in crate::store) struct Room {
     /// What the put adds, in the limit's unit.
     pub(in crate::store) adds: u64,
     pub(in crate::store) standing: Standing,
-    /// What is in the put's way. It is missing if the limit is no quota, or if nothing is in the way.
+    /// The bytes that the put cannot evict. `None` if the limit is not a quota in bytes, or if nothing is in the put's way.
     pub(in crate::store) tally: Option<Tally>,
-    /// The reserve within which the put may pass this limit.
+    /// The writer's reserve. A put that fits into it may exceed this limit.
     pub(in crate::store) reserve: Option<Reserve>,
 }
 
@@ -50,14 +50,14 @@ pub(in crate::store) enum Remedy {
     Refuse,
 }
 
-/// How an eviction has ended.
+/// The outcome of an eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum End {
     /// Usage is down to the target.
     Enough,
-    /// Keys that cannot be evicted hold the limit, and the writer may pass it: it is within its reserve, or those keys are retained.
+    /// Unevictable keys fill the limit, but the put may exceed it: it is within its reserve, or the keys are retained.
     MayPass,
-    /// Values that are waiting, being published or being released have the room, and can be evicted in a moment.
+    /// The room is taken by values that are waiting, being published or being released, and will be evictable in a moment.
     RoomComes,
     Lacking,
     /// The keeper's turn has ended first.
@@ -75,7 +75,7 @@ pub(in crate::store) enum Sequel {
     Refuse,
 }
 
-/// The disk, as an allocation finds it.
+/// The state of the disk at the moment when an allocation checks it.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct DiskRoom {
     /// The bytes that must be freed before the allocation.
@@ -109,8 +109,8 @@ impl DiskRoom {
     }
 }
 
-/// How much must still be freed for a put that `adds` so much to a limit's use. The use must be down to `target`, and
-/// the put must leave the other waiting puts their room. It does so once it has freed as much as it adds.
+/// How much must still be freed for a put that `adds` this much to a limit's use. The use must be down to `target`, and the
+/// put must not take the room of other waiting puts, which is ensured once it has freed as much as it adds.
 pub(super) fn lacking(used: u64, target: u64, adds: u64, standing: Standing) -> u64 {
     let beside_others = used.saturating_add(standing.of_others).saturating_sub(target);
     used.saturating_sub(target).max(beside_others.min(adds.saturating_sub(standing.freed)))
@@ -134,7 +134,7 @@ impl Room {
         let missing = unevictable.saturating_add(bytes).saturating_sub(most);
         match obstacle {
             Obstacle::Protected => missing,
-            // Under a quota that is far exceeded, a put that will fit one day need only reach its own target.
+            // If the quota is far exceeded, a put that could fit in the end need only reach its own eviction target.
             _ => missing.min(unevictable.saturating_sub(self.level.target)),
         }
     }
@@ -169,8 +169,8 @@ pub(in crate::store) fn level_to_evict_for(rooms: &[Room], room: &Room) -> Level
     rooms.iter().find(|room| room.is_lacking()).unwrap_or(room).level
 }
 
-/// A put may pass a limit of the disk, which is set below the disk's real capacity. It may also pass the store's quota
-/// if it is within its reserve, and any limit that only retained keys keep from its target.
+/// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
+/// may also exceed the store's quota within its reserve, and any limit where only retained keys are in its way.
 pub(in crate::store) fn sequel(limit: Limit, end: End) -> Sequel {
     match end {
         _ if limit.is_of_disk() => Sequel::Pass,
@@ -187,8 +187,8 @@ pub(in crate::store) fn awaits_another(limit: Limit, rooms: &[Room], is_deleting
     is_deleting || rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0)
 }
 
-/// Whether a put that is about to be refused gives up its place instead. A later overwrite keeps its old value from
-/// eviction, so the put may need it to end first.
+/// Whether a put that is about to be refused goes to the end of the queue instead, once. A later overwrite protects its old
+/// value from eviction, so the put may find room after that overwrite has ended.
 pub(in crate::store) fn steps_back(
     place: Place,
     mut overwrites: impl Iterator<Item = Place>,
@@ -197,8 +197,8 @@ pub(in crate::store) fn steps_back(
     !has_stepped_back && overwrites.any(|other| other > place)
 }
 
-/// When a sleeping put fails. Its time begins anew whenever it or an earlier put comes closer to its room, which
-/// happens only a limited number of times. It has longer while it [`awaits_another`].
+/// The time at which a sleeping put fails. The timeout restarts whenever this put or an earlier one comes closer to its
+/// room, which happens only a limited number of times. The timeout is longer while the put [`awaits_another`].
 pub(in crate::store) fn deadline(
     first_slept_at: Instant,
     advanced_at: Option<Instant>,
@@ -237,7 +237,7 @@ mod tests {
         next_step(rooms, bytes, false).map(|(_, remedy)| remedy)
     }
 
-    /// Takes away one kind of bytes after another until the put fits, and returns what the last kind takes.
+    /// The reference model: frees one kind of bytes after another until the put fits, and returns the last kind's remedy.
     fn by_trying(content: Content, size: u64, bytes: u64, has_reserve: bool) -> Option<Remedy> {
         let [_, _, kept_directories, directories, passing, surplus, evictable] = content;
         let mut lacking = (content.iter().sum::<u64>() + bytes).saturating_sub(size);

@@ -35,7 +35,7 @@ use crate::sync::{Condvar, Mutex};
 /// Evicts and expires keys.
 pub(crate) struct Evicting {
     relief: Mutex<relief::Relief>,
-    /// The bytes that each tenant's puts have evicted from its reserve, for a short disk, and not used (`swap.rs`).
+    /// The bytes that each tenant's puts have evicted from its reserve for disk space beyond their need (`swap.rs`).
     swap_credits: Mutex<BytesByTenant>,
     /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
     departed: Condvar,

@@ -48,7 +48,7 @@ struct DiskUse {
     others_bytes: u64,
     /// By how much `others_bytes` may be too low, because the store was deleting or writing during the measurement.
     doubt_bytes: u64,
-    /// By how much it may be too high, because the filesystem has not freed evicted keys yet.
+    /// By how much `others_bytes` may be too high, because the filesystem has not freed the evicted keys' blocks yet.
     coming_bytes: u64,
     /// The size of the values being written.
     written_bytes: u64,
@@ -84,7 +84,7 @@ impl Relief {
             return if self.futile_rounds == 0 { u64::MAX } else { most };
         }
         if excess <= coming_bytes {
-            // The next measurement shows whether the evicted bytes were late or taken.
+            // The next measurement shows whether the filesystem freed the evicted bytes late, or another program took them.
             return 0;
         }
         let pause = limits::RELIEF_PAUSE * (1 << self.futile_rounds.min(limits::RELIEF_DOUBLINGS));
@@ -231,7 +231,7 @@ mod tests {
         let late = DiskUse { coming_bytes: 300 * MIB, ..of_others(400 * MIB) };
         assert_eq!((relief.most(late, 16 * MIB, now), relief.futile_rounds), (0, 0));
         assert_eq!(relief.most(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
-        // A victim that the disk has freed and the index still counts hides as much of the others' use.
+        // A victim that the disk has freed but the index still counts makes other programs' use seem that much smaller.
         relief.most(DiskUse { doubt_bytes: 100 * MIB, ..of_others(0) }, 16 * MIB, now);
         assert_eq!(relief.most(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
         assert_eq!((relief.most(of_others(400 * MIB), 16 * MIB, now), relief.futile_rounds), (0, 1));

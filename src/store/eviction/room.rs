@@ -54,7 +54,7 @@ use crate::store::threads::turn::Turn;
 pub(in crate::store) struct Evicted {
     pub(in crate::store) keys: u64,
     pub(in crate::store) end: End,
-    /// The most that the eviction could still have freed.
+    /// The part of the eviction's budget (`Victims::most`) that was not used.
     pub(super) most_left: u64,
 }
 
@@ -70,8 +70,8 @@ impl Evicting {
         self.evict_to(level, Evictor::Command).keys
     }
 
-    /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the
-    /// number that this and other evictors have freed for it.
+    /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the number
+    /// of keys freed, including those that concurrent evictors have deleted towards the same target.
     pub(in crate::store) fn evict_keys(&self, count: usize, by: Evictor) -> u64 {
         let index = self.index.lock();
         let used = Limit::Inodes.used(&index);
@@ -123,18 +123,18 @@ impl Evicting {
                 break End::Lacking;
             }
             if turn.is_over() {
-                // A disk that deletes nothing must not keep the keeper from resting.
+                // If every deletion failed, do not ask for another turn, or a broken disk would keep the keeper spinning.
                 break if keys == 0 && !victims.stuck.is_empty() { End::Lacking } else { End::TurnOver };
             }
         };
         Evicted { keys, end, most_left: victims.most }
     }
 
-    /// Evicts the keys of [`Evicting::choose_surplus`].
+    /// Evicts the keys that [`Evicting::choose_surplus`] has chosen.
     pub(in crate::store) fn evict_surplus(&self, keys: Vec<NodeId>, place: Place) {
         let _batch = self.records.batch_evictions();
         for victim in keys.into_iter().filter_map(|id| self.claim_surplus(id, place)) {
-            // The eviction that follows steps over a key that cannot be deleted.
+            // The error is ignored, because the ordinary eviction that follows skips a key that cannot be deleted.
             drop(self.evict_for(victim.id, Reason::Quota, true));
         }
     }

@@ -1,7 +1,7 @@
 //! How much a publication may evict from its own tenant's reserve, when no other key can be evicted.
 //!
-//! A quota and `--max-keys` must be met, so they take what they lack. A short disk may be another program's doing, and
-//! lack any amount. There a publication only takes the place of as much as it adds.
+//! A quota and `--max-keys` must be met, so for those a put evicts as much as is lacking. Another program can make the disk
+//! short by any amount, so for the disk a put evicts only as much as it adds.
 
 use super::Evicting;
 use crate::store::index::grants::BLOCK_BYTES;
@@ -13,7 +13,7 @@ pub(super) struct Swap<'a> {
     evicting: &'a Evicting,
     tenant: u32,
     limit: Limit,
-    /// In the limit's unit.
+    /// The amount that may still be evicted, in the limit's unit.
     left: u64,
 }
 
@@ -27,10 +27,10 @@ impl<'a> Swap<'a> {
             Limit::Quota | Limit::MaxKeys => u64::MAX,
             Limit::Inodes => adds.keys,
             Limit::DiskBytes => {
-                // One block is for what the store's own directories grow.
+                // One more block allows for the growth of the store's own directories.
                 let mut credits = evicting.swap_credits.lock();
                 let needs = adds.bytes + BLOCK_BYTES;
-                // A credit ends with the shortage that it has lessened.
+                // A credit is dropped once the disk lacks no more than this put needs.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
                 credits.extend((credit > needs).then(|| (tenant, credit - needs)));
                 needs.saturating_sub(credit)
@@ -54,7 +54,7 @@ impl<'a> Swap<'a> {
 }
 
 impl Evicting {
-    /// Ends the credit of a deleted tenant, whose number another one may get.
+    /// Drops the swap credit of a deleted tenant, because a new tenant may get its number.
     pub(in crate::store) fn forget_tenant(&self, number: u32) {
         self.swap_credits.lock().remove(&number);
     }

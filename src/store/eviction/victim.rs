@@ -56,7 +56,7 @@ impl Evicting {
             return Ok(None);
         }
         let modified = self.delete_victim(&locked)?;
-        // The bytes must count as coming before the index stops counting them.
+        // Count the bytes as about to be freed by the filesystem before the index stops counting them.
         let bytes = self.index.lock().counted_bytes(id);
         self.disk.note_evicted(bytes);
         self.unlink_and_report(&locked, reason, modified).map(Some)

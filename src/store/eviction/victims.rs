@@ -4,8 +4,8 @@
 //! chooses among all keys that no reserve protects. If a publication still lacks room, it takes the place of keys in its
 //! own tenant's reserve, and last of all empty directories are removed.
 //!
-//! Each evictor claims its victim, so many delete at once. It claims one only while the victims that are being deleted
-//! would leave too little room for all waiting puts. Otherwise it waits for that room.
+//! Each evictor claims its victim, so many threads can delete at once. An evictor claims a victim only if those already
+//! being deleted would free too little for all waiting puts. Otherwise it waits for those deletions.
 
 use std::time::Instant;
 
@@ -40,8 +40,8 @@ pub(in crate::store) enum Evictor {
     Writer {
         tenant: u32,
         replaces: Option<NodeId>,
-        /// What the operation publishes once it has the room. Only that can replace keys of the tenant's reserve: a put
-        /// that is still being written may yet fail.
+        /// What the operation publishes once it has the room. Only this much may displace keys of the tenant's reserve,
+        /// because a value that is still being written may yet fail.
         adds: Usage,
         place: Place,
     },
@@ -107,7 +107,7 @@ impl Drop for Victim<'_> {
     }
 }
 
-/// The victims of one eviction.
+/// Chooses the victims of one eviction, one at a time.
 pub(super) struct Victims<'a> {
     evicting: &'a Evicting,
     level: Level,
@@ -124,7 +124,7 @@ pub(super) struct Victims<'a> {
     swap: Option<Swap<'a>>,
 }
 
-/// The result of one look at the index.
+/// The result of one search of the index for a victim.
 enum Choice {
     Take {
         id: NodeId,
@@ -150,7 +150,7 @@ impl<'a> Victims<'a> {
     pub(super) fn choose(&mut self, turn: Turn) -> Result<Victim<'a>, End> {
         let evicting = self.evicting;
         let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_WAIT);
-        // Without a victim, an evictor waits only for those that are leaving now, since new ones may never stop coming.
+        // An evictor that finds no victim waits only for the keys being deleted now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
             let mut index = evicting.index.lock();
@@ -226,7 +226,7 @@ impl<'a> Victims<'a> {
         if !self.swap.get_or_insert_with(new).is_due() {
             return self.choice(index, Search::Nothing, true);
         }
-        // A reserve gives no key for the room that other tenants want.
+        // Keys in a reserve are evicted only for the room that its own tenant's puts want.
         let wanted = level.limit.of(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
         if self.is_leaving(index, Some(put.tenant), wanted) {
             return Choice::Wait;
@@ -241,7 +241,7 @@ impl<'a> Victims<'a> {
         limit.of(index.waiting.wanted(tenant)).saturating_sub(limit.of(self.by.adds()))
     }
 
-    /// Returns whether the leaving keys of a tenant, or of the store, can be counted on to free `amount`.
+    /// Returns whether the evictions under way in a tenant, or in the store, can be counted on to free `amount`.
     fn is_leaving(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
         self.is_patient && self.level.limit.of(index.leaving(tenant)) >= amount.max(1)
     }
@@ -255,7 +255,7 @@ impl<'a> Victims<'a> {
         }
     }
 
-    /// Returns whether other waiting puts have the lacking room, or an earlier one keeps its old value from eviction.
+    /// Returns whether the lacking room is set aside for other puts, or an earlier overwrite protects its old value.
     fn is_behind_other_puts(&self, index: &Index) -> bool {
         let mut overwrites = index.waiting.overwrites(self.level.limit.tenant());
         self.level.lacking(index) == 0 || overwrites.any(|place| place < self.by.place())
@@ -388,7 +388,7 @@ impl Evicting {
                 match index.victim(Some(payer), Exclusions { keeps_reserve: true, ..except }) {
                     // A just-closed value may be a temporary file, so other tenants' keys go before it.
                     Search::Found(id) if index.order.is_young(id.slot()) => {}
-                    // An empty key leaves a reserve only for a limit on keys.
+                    // An empty key in a reserve is evicted only for a limit on the number of keys.
                     Search::Found(id) if !level.limit.counts_keys() && index.is_reserved(id.slot()) => {}
                     Search::Nothing => {}
                     search => return search,

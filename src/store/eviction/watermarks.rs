@@ -13,12 +13,12 @@ use crate::store::disk::free_space::room_to_grow;
 use crate::store::quotas::limit::{Level, Limit, percent};
 use crate::store::threads::turn::Turn;
 
-/// What the keeper's next round goes on with.
+/// The background eviction that the keeper's next round continues.
 #[derive(Default)]
 pub(super) struct Unfinished {
     /// The most that each unfinished eviction may still free.
     evictions: HashMap<Limit, u64>,
-    /// The position of the tenants' limit that comes first.
+    /// The position in the list of the tenants' limits at which the next round starts.
     first_tenant: usize,
 }
 

@@ -21,7 +21,7 @@ use crate::store::index::NodeId;
 use crate::store::index::check::Guard;
 use crate::sync::Mutex;
 
-/// How many missed names the index keeps. An engine puts a prompt's keys soon after it has missed them.
+/// How many missed names the index remembers. An inference engine puts a prompt's keys soon after it has missed them.
 const MISSES_REMEMBERED: usize = 1 << 16;
 
 /// State for counting hits and misses whose outcome is not known yet. An open for reading and writing is a hit only if
@@ -140,7 +140,7 @@ impl HitCounter {
         })
     }
 
-    /// Counts a name that a look-up in a batch has missed, unless one has missed it lately.
+    /// Counts a miss of a batched look-up, unless a batched look-up has recently missed the same name.
     pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
         let mut index = self.index.lock();
         let Ok(home) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };

@@ -36,7 +36,7 @@ use crate::sync::Mutex;
 /// The block size assumed when estimating the space that an import needs.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Options of [`import`].
+/// Options of an import.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ImportOptions {
     /// Overwrite keys that have a different value in the store.
@@ -155,7 +155,7 @@ impl ImportSummary {
 pub type ImportProgress<'a> = &'a mut dyn FnMut(&str, u64, Option<u64>);
 
 impl Importer {
-    /// Copies the values of `tree` into the self. `legacy::import::import` has the contract.
+    /// Copies the values of `tree` into the store. `legacy::import::import` has the contract.
     pub(crate) fn import(
         &self,
         tree: &Tree,

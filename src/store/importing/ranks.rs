@@ -11,7 +11,7 @@ use crate::store::mooncake::tree::Tree;
 /// The directories of one import.
 pub(crate) struct Sources {
     pub(crate) top: Tree,
-    /// Each rank with its path from the fsdir of `top`.
+    /// Each rank's directory, with its path relative to Mooncake's data directory (the fsdir) in `top`.
     ranks: Vec<(PathBuf, Tree)>,
 }
 
@@ -41,7 +41,7 @@ impl Sources {
             all.imported_bytes += summary.imported_bytes;
             all.replaced += summary.replaced;
             all.already_there += summary.already_there;
-            // The import of `top` has reported the rank as unread.
+            // The import of `top` has reported the rank's directory as unread. It has been read now, so drop that finding.
             all.findings.retain(|finding| *finding.path != *way.as_os_str().as_bytes());
             for mut finding in summary.findings {
                 finding.path = way.join(rank.path_from_top(&finding.path)).as_os_str().as_bytes().into();

@@ -7,12 +7,12 @@
 use super::Keeper;
 use crate::os::memory::{self, MemoryLimit};
 
-/// Fewer keys than this take less memory than the daemon does without any.
+/// Below this many keys, the index takes less memory than the rest of the daemon, so nothing is measured.
 const FEWEST_KEYS: u64 = 1 << 16;
 /// The memory is measured again once the keys have grown by one part in this many.
 const GROWTH_PARTS: u64 = 16;
-/// The share of its limit that the daemon of a full store should stay below, in percent. The rest is for the eviction
-/// policy's ghosts and for the peak of a start.
+/// The share of its memory limit that the daemon of a full store should stay below, in percent. The rest is for the
+/// eviction policy's history of evicted keys, and for the peak during a start.
 const SAFE_PERCENT: u64 = 75;
 
 /// When the keeper next measures the daemon's memory.
@@ -22,7 +22,7 @@ pub(super) struct MemoryWatch {
 }
 
 impl MemoryWatch {
-    /// Reads no file unless the store has grown.
+    /// Measures the daemon's memory and warns if needed. It reads no file unless the number of keys has grown.
     pub(super) fn look(&mut self, keeper: &Keeper) {
         let usage = keeper.index.lock().charged();
         if usage.keys < self.due_at_keys.max(FEWEST_KEYS) {

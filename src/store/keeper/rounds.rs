@@ -1,6 +1,6 @@
 //! The keeper: the background thread for eviction, expiry and the store's other periodic work.
 //!
-//! Each chore that calls the disk gets a short turn, and goes on in the next round. So none waits for another to finish.
+//! Each chore that uses the disk gets a short time slice (a `Turn`) and continues in the next round, so none starves.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -66,7 +66,7 @@ impl Keeper {
         start_thread("fencefs-keeper", run)
     }
 
-    /// Deletes the ready files and starts the keeper's next round, for a test that waits until the mount is at rest.
+    /// Deletes the files created in advance and wakes the keeper, for a test that waits until the mount is idle.
     #[cfg(feature = "failpoints")]
     pub(crate) fn hasten_keeper(&self) {
         self.disk.drop_ready_files(true);

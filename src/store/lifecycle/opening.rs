@@ -49,7 +49,7 @@ pub(in crate::store) fn open_base(
     let stop = if has_room {
         root.spare.retry(|| take_mark(&data))?
     } else {
-        // The mark cannot be removed yet, so the checkpoint itself must go before any record does.
+        // There is no room to remove the mark yet, so delete the checkpoint before eviction makes it outdated.
         root.dir.unlink(layout::CHECKPOINT)?;
         root.dir.sync()?;
         None

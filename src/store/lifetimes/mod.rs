@@ -59,7 +59,7 @@ impl Lifetimes {
         })
     }
 
-    /// Durably gives the data directory the attribute `name`, unless `is_set` says that it has it.
+    /// Durably sets the attribute `name` on the data directory, unless `is_set` says that it is already there.
     fn set_mark(&self, name: &str, is_set: &AtomicBool) -> Result<()> {
         if !is_set.load(Ordering::Relaxed) {
             crate::at_once::may_block("a sync")?;
@@ -70,7 +70,6 @@ impl Lifetimes {
         Ok(())
     }
 
-    /// The state of expiry that is not in the index.
     pub(super) fn ttls(&self) -> &ttl::Ttls {
         &self.ttls
     }

@@ -72,7 +72,7 @@ impl Lifetimes {
         self.write_until(file, self.read_until(file)?.max(Some(until_after(seconds))))
     }
 
-    /// Remembers a user who may read a retained value, or forgets that user when the permissions change.
+    /// Remembers that `who` may read a retained value. `None` forgets the reader, for when the value's permissions change.
     pub(crate) fn set_known_reader(&self, id: NodeId, who: Option<&Arc<Credentials>>) {
         if self.has_had_retentions() {
             self.index.lock().set_known_reader(id, who);
@@ -93,7 +93,7 @@ impl Lifetimes {
         self.index.lock().retained_until(id).and_then(seconds_left)
     }
 
-    /// The same for a staged or unlinked file.
+    /// Like [`Lifetimes::retention`], for a staged or unlinked file.
     pub(crate) fn retention_of(&self, file: &File) -> Result<Option<u32>> {
         Ok(self.read_until(file)?.and_then(seconds_left))
     }

@@ -1,10 +1,10 @@
-//! Retentions: pins that end by themselves. This file has how much a tenant may retain, the deadline on the disk, and the end.
+//! Retentions: pins that end by themselves. This file limits them, stores their deadlines, and ends those that are due.
 //!
 //! The deadline is an extended attribute of the record, and the record's pin flag stays clear. So a release that knows no
 //! retentions sees an ordinary key. A retention that is over is ended in the index alone, and its attribute is ignored from
 //! then on. Records are checked for the attribute only if a mark on the data directory says that some may have it.
 //!
-//! The limit is checked and the node is pinned under one hold of the index lock. A staged value gets only the
+//! The limit is checked and the node is pinned without releasing the index lock in between. A staged value gets only the
 //! attribute, and is checked when it is published. The keeper unpins the due nodes in batches.
 
 use std::fs::File;
@@ -31,7 +31,7 @@ pub(crate) const UNTIL_XATTR: &str = "user.fencefs.until";
 pub(super) const MARK_XATTR: &str = "user.fencefs.retentions";
 /// The share of the store that retentions may fill together with pins and reserves. The rest is for new values.
 const MOST_PERCENT: u8 = 90;
-/// The share of a limit that retentions leave free below the low watermark, so that new values survive the keeper.
+/// Retentions stay this many percentage points below the low watermark, so that the keeper does not evict every new value.
 const SPARED_PERCENT: u8 = 5;
 
 /// The seconds by which a test has put the retentions' clock forward.
@@ -69,12 +69,12 @@ impl Lifetimes {
         self.has_had_retentions.load(Ordering::Relaxed)
     }
 
-    /// Durably marks the store before its first retention. Without the mark, the next start would ignore them.
+    /// Durably marks the store before its first retention. Without the mark, the next start would ignore all retentions.
     pub(in crate::store) fn note_retentions(&self) -> Result<()> {
         self.set_mark(MARK_XATTR, &self.has_had_retentions)
     }
 
-    /// Reads the end of a file's retention. `None` if it has none, or that is over.
+    /// Reads the end of a file's retention. `None` if the file has no retention, or if it has ended.
     pub(in crate::store) fn read_until(&self, file: &File) -> Result<Option<Until>> {
         if self.has_had_retentions() { until_of(file) } else { Ok(None) }
     }
@@ -91,7 +91,7 @@ impl Lifetimes {
     /// Fails, and counts the refusal, if tenant `number` has no room to retain `more`.
     pub(in crate::store) fn room_to_retain(&self, index: &mut Index, number: u32, more: Usage) -> Result<()> {
         let own = &index.tenants[number as usize];
-        // Such a tenant has its whole quota reserved, so its retentions take nothing more from anyone.
+        // A tenant that never evicts has its whole quota reserved, so its retentions take nothing more from other tenants.
         if own.never_evicts() {
             return Ok(());
         }
@@ -112,7 +112,7 @@ impl Lifetimes {
         Err(Error::new(Kind::TenantQuota, sentence))
     }
 
-    /// The most bytes that a tenant's pins and retentions may have after a new retention, and its most retained keys.
+    /// A tenant's limits for a new retention: the most pinned and retained bytes, and the most retained keys.
     fn most_retained(&self, index: &Index, own: &TenantEntry) -> Usage {
         let smaller = |a, b| self.quotas.level(index, a).size.min(self.quotas.level(index, b).size);
         let size = smaller(Limit::Quota, Limit::DiskBytes);
@@ -164,7 +164,7 @@ impl Lifetimes {
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
         ended.retain(|id| index.set_retained(*id, None).is_ok());
         Guard::unlock_fair(index);
-        // A pinned key is not in the expiry queue, so these must enter it again.
+        // Pinned keys are not in the expiry queue, so the keeper must read these keys' TTL deadlines again.
         self.ttls().note_unread(&ended);
         ended.len() == limits::EXPIRED_AT_ONCE
     }
@@ -189,13 +189,12 @@ impl Lifetimes {
 }
 
 impl Level {
-    /// Returns whether a writer that `adds` so much, and is `lacking` so much, would have room if the limit's retained
-    /// keys were gone.
+    /// Returns whether only retained keys are in the way of a put that `adds` this usage and must still free `lacking`.
     pub(in crate::store) fn lacks_only_retained(&self, index: &Index, lacking: u64, adds: Usage) -> bool {
         self.lacking_beyond_retained(index, lacking, adds) == 0
     }
 
-    /// How much such a writer must free before only retained keys are in its way.
+    /// How much a put that `adds` this usage and lacks `lacking` must free until only retained keys are in its way.
     pub(in crate::store) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
         let excess = self.limit.used(index).saturating_add(self.limit.of(adds)).saturating_sub(self.size);
@@ -204,7 +203,7 @@ impl Level {
 }
 
 impl Index {
-    /// How much of a limit the retained keys use. A put may pass the limit by that much, rather than fail for them.
+    /// How much of a limit the retained keys use. A put may exceed the limit by that much, rather than fail.
     pub(in crate::store) fn retained_of(&self, limit: Limit) -> u64 {
         let tenant = limit.tenant().and_then(|number| self.tenants.get(number as usize));
         if tenant.is_some_and(TenantEntry::never_evicts) {

@@ -1,4 +1,4 @@
-//! What tenants hold in open files, outside their usage, and who is refused when room for that runs short.
+//! The disk space that each tenant's open files take outside its usage, and which tenants are refused when it runs short.
 //!
 //! Open files are those being written (staged, deferred, unnamed, or growing in place), which can be discarded, and
 //! deleted ones that are still open, which cannot: their tenant's new values are refused instead. While there is room,
@@ -33,7 +33,7 @@ use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::quotas::limit::percent;
 use crate::store::report::errors::About;
 
-/// A lack of room, and the tenants that pay for it.
+/// A lack of room for open files. A tenant *pays* for a shortage by having its writes refused or discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Shortage {
     /// Open files exceed the store's quota, or will cause evictions for the disk. It is paid by the tenants whose open
@@ -47,18 +47,18 @@ pub(in crate::store) enum Shortage {
 }
 
 impl Shortage {
-    /// In the order in which they are paid.
+    /// All shortages, in the order in which they are handled.
     pub(in crate::store) const ALL: [Shortage; 3] =
         [Shortage::AboveQuota, Shortage::StoreQuota, Shortage::Reserves];
 }
 
-/// What one tenant holds.
+/// One tenant's stored bytes, open files and limits.
 #[derive(Debug, Clone, Copy, Default)]
 struct Holding {
     stored_bytes: u64,
     written_bytes: u64,
     unlinked_bytes: u64,
-    /// Its own quota, or else the store's.
+    /// The tenant's own quota, or else the store's.
     quota_bytes: u64,
     reserve_bytes: u64,
 }
@@ -109,13 +109,13 @@ impl Holdings {
         self.written_bytes
     }
 
-    /// Returns whether the files being written exceed a quota by themselves: all of them the store's, or the tenant's its own.
+    /// Returns whether all files being written exceed the store's quota, or the tenant's files exceed its own quota.
     pub(super) fn is_writing_too_much(&self, tenant: u32) -> bool {
         self.written_bytes > self.quota_bytes
             || self.tenants.get(&tenant).is_some_and(|own| own.written_bytes > own.quota_bytes)
     }
 
-    /// Returns whether the keeper is about to evict for the disk. One more floor is the margin for fast writers.
+    /// Returns whether the keeper is about to evict for disk space. The floor counts twice, as a margin for fast writers.
     pub(in crate::store) fn is_disk_short(&self) -> bool {
         self.space.is_some_and(|space| {
             let kept_free = 2 * free_floor(&space) + room_to_grow(&space, self.written_bytes);
@@ -139,7 +139,7 @@ impl Holdings {
         let is_store_short = self.open_bytes() > self.quota_bytes;
         match shortage {
             Shortage::AboveQuota => {
-                // A store that fills its disk is always short of it. Parallel puts may use the floor, which is kept free for them.
+                // A store as large as its disk always lacks disk space, so writes up to the floor's size are exempt.
                 let passing = self.space.map_or(0, |space| free_floor(&space)).min(own.written_bytes);
                 own.is_above_quota() && is_store_short
                     || own.open_bytes() - passing > own.quota_bytes && self.is_disk_short()

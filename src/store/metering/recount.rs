@@ -70,7 +70,7 @@ impl SpaceMeter {
         let mut index = self.index.lock();
         let Ok(&Node { tenant, blocks, .. }) = index.linked(id) else { return };
         if index.is_never_evicted(id) {
-            // The edit's end takes these blocks again, so no other write may have them meanwhile.
+            // The edit allocates these blocks again when it ends, so a grant keeps other writes from taking them.
             let grant = index.grants.entry(id).or_insert(Grant { tenant, bytes: 0 });
             grant.bytes = grant.bytes.max(blocks * 512);
         }

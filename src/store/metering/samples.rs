@@ -10,20 +10,20 @@ use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::open_writes::{Measurement, StagedState, Write};
 
-/// A value that is staged, or edited in place.
+/// The facts from which `verdict` decides whether a value that is staged or edited in place may grow.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct Growth {
     pub(in crate::store) tenant: u32,
-    /// The bytes that it allocates, or would after the call that is judged.
+    /// The bytes that the value allocates, or would allocate after the call that is being checked.
     pub(in crate::store) bytes: u64,
-    /// The most that eviction could make room for.
+    /// The largest size of the value that eviction could make room for.
     pub(in crate::store) most_bytes: u64,
-    /// The quota of its tenant, if it is a published value that this quota may evict.
+    /// The tenant's quota, if the value is published and would be evicted for exceeding that quota.
     pub(in crate::store) tenant_quota_bytes: Option<u64>,
     pub(in crate::store) is_edited: bool,
-    /// Its tenant never evicts, and room for its whole length is promised to it.
+    /// The value's tenant never evicts, and a grant covers the value's whole length.
     pub(in crate::store) is_granted: bool,
-    /// It is pinned, and its tenant may not pin so much.
+    /// The value is pinned, and at this size would exceed its tenant's limit on pins.
     pub(in crate::store) is_above_pin_limit: bool,
     pub(in crate::store) is_in_stand_in: bool,
 }
@@ -77,7 +77,7 @@ impl SpaceMeter {
         }
     }
 
-    /// A file of `bytes` that may have `most_bytes`, and of which nothing else is known.
+    /// The facts about a file of `bytes` that may grow to `most_bytes`, with defaults for everything else.
     pub(in crate::store) fn growth_to(&self, bytes: u64, most_bytes: u64) -> Growth {
         let is_in_stand_in = self.disk.health().is_stand_in();
         Growth { bytes, most_bytes, is_in_stand_in, ..Growth::default() }

@@ -14,14 +14,14 @@ use crate::store::quotas::limit::Limit;
 pub(in crate::store) enum Obstacle {
     /// Pins, retentions, other tenants' reserves, and the value that the writer replaces.
     Protected,
-    /// Values in use, space that is granted to open files, and the keys of a writer that never evicts.
+    /// Values in use, space that is granted to open files, and the keys of a tenant that never evicts.
     InUse,
     /// Directories that would stay even if all possible keys were evicted.
     KeptDirectories,
     /// All other directories, which can be reclaimed once they are empty.
     Directories,
-    /// Room that is about to come: reservations, closed values before their release, and keys that a removal
-    /// is hiding.
+    /// Bytes that are blocked only for a moment: reservations, closed values that the kernel has not released yet, and keys
+    /// that a removal is hiding.
     Passing,
     /// What other tenants hold above their reserves. Only whole keys can be taken from that.
     Surplus,
@@ -41,18 +41,18 @@ impl Obstacle {
 /// The bytes under a quota that eviction cannot take for one writer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct Tally {
-    /// The pins without an end.
+    /// The bytes of the pins without an end.
     pinned: u64,
-    /// A put may pass the quota by the retained bytes.
+    /// The bytes of retained keys. A put may exceed the quota by this much.
     pub(in crate::store) retained: u64,
     /// What the reserves of other tenants protect beside their pins and retentions.
     reserves: u64,
-    /// For each obstacle, the further bytes that it and the firmer ones keep from one put.
+    /// For each obstacle, the further bytes that a put cannot evict because of that obstacle or a firmer one.
     in_the_way: [u64; Obstacle::FIRMEST_FIRST.len()],
 }
 
 impl Tally {
-    /// The tally that the index's totals give, before any put's obstacles. Without a `writer`, all reserves count.
+    /// The tally from the index's totals alone, without a put's obstacles. Without a `writer`, all reserves count.
     pub(in crate::store) fn of(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
         let with_retained = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
@@ -66,8 +66,8 @@ impl Tally {
         Tally { pinned: with_retained - retained, retained, reserves, ..Tally::default() }
     }
 
-    /// Adds a put's obstacles, for each of which `unevictable` gives all bytes that stay. Once no more than
-    /// `harmless_bytes` stay, that sum stands for the firmer obstacles too, since some are slow to count.
+    /// Adds a put's obstacles; `unevictable` gives all bytes that stay because of an obstacle or a firmer one. Once that
+    /// sum is at most `harmless_bytes`, it is reused for the firmer obstacles, since some are slow to count.
     pub(in crate::store) fn with_obstacles(
         mut self,
         harmless_bytes: u64,
@@ -82,7 +82,7 @@ impl Tally {
         self
     }
 
-    /// The bytes that no put may pass or evict.
+    /// The bytes that no put may evict or exceed the quota for: permanent pins and other tenants' reserves.
     pub(in crate::store) fn lasting(&self) -> u64 {
         self.pinned + self.reserves
     }
@@ -101,7 +101,7 @@ pub(in crate::store) struct Put {
 }
 
 impl SpaceMeter {
-    /// The tally of a quota for `put`, which fits beside `harmless_bytes`.
+    /// The tally of a quota for `put`. The put fits beside `harmless_bytes`, so sums up to that may be inexact.
     pub(in crate::store) fn tally(
         &self,
         index: &Index,
@@ -113,7 +113,7 @@ impl SpaceMeter {
             .with_obstacles(harmless_bytes, |obstacle| self.unevictable_bytes(index, limit, put, obstacle))
     }
 
-    /// The most that one value can allocate: the store's quota less the pins without an end, or else what fits a reserve.
+    /// The most bytes that one value can allocate: the quota less the permanent pins, or a reserve's room if larger.
     pub(in crate::store) fn largest_value_bytes(&self) -> u64 {
         let index = self.index.lock();
         let pinned = |limit| Tally::of(&index, limit, None).pinned;
@@ -157,7 +157,7 @@ impl SpaceMeter {
     }
 
     /// Returns whether eviction can take `bytes` of the store for `put` without meeting any obstacle.
-    /// The writer's own tenant is asked first and usually has enough, so few puts visit the other tenants.
+    /// The writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
     pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: Put, bytes: u64) -> bool {
         let unevictable = self.unevictable_by_tenant(index, put, Obstacle::Surplus);
         let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);

@@ -28,10 +28,10 @@ use super::holdings::{Holdings, Shortage};
 use super::samples::Growth;
 use crate::config::limits;
 
-/// The largest file of a stand-in store. An engine's file of settings fits, and its values do not.
+/// The largest file that a stand-in store accepts: enough for an inference engine's settings file, but not for its values.
 pub(in crate::store) const STAND_IN_FILE_BYTES: u64 = 16 << 10;
 
-/// When a file is judged.
+/// The occasion on which a growing file is checked.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) enum Moment<'a> {
     /// Before a write that reaches the daemon.
@@ -40,7 +40,7 @@ pub(in crate::store) enum Moment<'a> {
     Allocation(&'a Holdings),
     /// At a sample of the write watch, which sees what passthrough has written.
     Sample(DiskRisk),
-    /// After the samples, when the write watch looks for those who pay for a shortage. Usage does not count `uncounted_bytes` of the file.
+    /// When the write watch picks files to discard for a shortage. Usage does not count the file's `uncounted_bytes`.
     Shortage { holdings: &'a Holdings, shortage: Shortage, uncounted_bytes: u64 },
     /// At a close of an edit in place.
     Close,
@@ -114,7 +114,7 @@ pub(in crate::store) fn verdict(file: &Growth, moment: Moment<'_>) -> Verdict {
             }
         }
         (Moment::Shortage { holdings, shortage, uncounted_bytes }, None) => {
-            // An edit that has grown only a little would lose its whole key for others' bytes.
+            // Spare an edit that has grown only a little, or a shortage that others caused would cost its whole key.
             let is_small_edit = file.is_edited
                 && uncounted_bytes <= limits::EDIT_ON_FULL_DISK_BYTES
                 && !holdings.is_writing_too_much(file.tenant);

@@ -23,7 +23,7 @@ use crate::store::records::Records;
 use crate::store::removal::Removing;
 use crate::store::space::Capacity;
 
-/// Moves and makes the records that a change needs first.
+/// Moves or creates a key's record, where the key cannot be changed otherwise.
 pub(crate) struct RecordMover {
     reader: Arc<ValueReader>,
     removing: Arc<Removing>,

@@ -19,7 +19,7 @@ use crate::store::threads::walkers::Walkers;
 pub(in crate::store) enum NotedRename {
     /// An unfinished rename, whose records have yet to be moved.
     Pending(DirectoryRename),
-    /// A rename of keys that a removal has deleted since. It must not be applied.
+    /// A rename from an earlier epoch, whose keys a removal has deleted. It must not be applied.
     Leftover,
     Unreadable(Error),
 }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use crate::sync::Mutex;
 
-/// The quota may be raised, or other files may leave it. So after this time the store grows again.
+/// How long a learned size applies. The filesystem's quota may be raised or freed up, so the store then grows again.
 const KEPT_FOR: Duration = Duration::from_secs(600);
 
-/// Each size and its end, by tenant number. `None` stands for the whole store.
+/// Each learned size in bytes and the time when it expires, by tenant number. `None` stands for the whole store.
 #[derive(Default)]
 pub(in crate::store) struct LearnedSizes(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
 
@@ -23,7 +23,7 @@ impl LearnedSizes {
         self.0.lock().get(&tenant).map(|(bytes, _)| *bytes)
     }
 
-    /// Forgets the sizes that are over, and those of deleted tenants. Returns the tenants that still have one.
+    /// Forgets the expired sizes, and those of deleted tenants. Returns the tenants that still have a size.
     pub(in crate::store) fn keep_current(&self, now: Instant, exists: impl Fn(u32) -> bool) -> Vec<u32> {
         let mut sizes = self.0.lock();
         sizes.retain(|tenant, (_, end)| now < *end && tenant.is_none_or(&exists));

@@ -26,7 +26,7 @@ use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::{Account, Place, Standing};
 
-/// Room that closed values hold until their publication cannot be evicted, so together it takes at most one part in this many of any limit.
+/// Room reserved for closed but unpublished values cannot be evicted, so it may take at most 1/16 of any limit.
 pub(super) const HELD_SHARE: u64 = 16;
 
 /// Something that the store can run out of.
@@ -69,7 +69,7 @@ impl Limit {
         }
     }
 
-    /// What the waiting puts mean for the put at `place`, while `used` of this limit is in use.
+    /// How the other waiting puts affect the put at `place` in the queue, while `used` of this limit is in use.
     pub(in crate::store) fn standing(self, index: &Index, place: Place, used: u64) -> Standing {
         self.account().map(|account| index.waiting.standing(place, account, used)).unwrap_or_default()
     }

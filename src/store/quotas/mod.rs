@@ -26,7 +26,7 @@ use crate::sync::Mutex;
 
 /// Knows every limit of the store, and how much of it is used.
 pub(crate) struct Quotas {
-    /// The quota in bytes, as `sizes` and the reserves give it.
+    /// The quota in bytes: the one that `sizes` gives, or the sum of the tenants' reserves if that is more.
     quota: AtomicU64,
     sizes: Mutex<size::Sizes>,
     /// How many bytes and keys the store can hold on its disk in total, as of the last free-space check.
@@ -64,7 +64,6 @@ impl Quotas {
         }
     }
 
-    /// The store's quota.
     pub(super) fn quota_bytes(&self) -> u64 {
         self.quota.load(Ordering::Relaxed)
     }

@@ -84,7 +84,7 @@ use crate::store::index::{Index, NodeId};
 /// What counts against the limit on pins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Counted {
-    /// Only the pins without an end. This applies to writes, which must not fail for a retention.
+    /// Only the pins without an end. Writes are checked in this way, because a retention must never make a write fail.
     Pins,
     PinsAndRetentions,
 }

@@ -1,4 +1,4 @@
-//! Bytes and keys that count under the limits before a record has them.
+//! Reservations: bytes and keys that count against the limits before their value is published.
 
 use super::Quotas;
 use crate::error::{Error, Kind, Result};
@@ -62,7 +62,7 @@ impl HeldRoom {
         needs.bytes <= self.bytes
     }
 
-    /// Ends the reservation under the caller's hold of the lock.
+    /// Ends the reservation. The caller has the index locked.
     pub(in crate::store) fn end(self, index: &mut Index) {
         index.reserved_bytes -= self.bytes;
         index.reserved_keys -= self.keys;
@@ -99,7 +99,7 @@ impl Quotas {
         Ok(Some(Reservation::new(&self.index, &mut index, number, Usage { bytes, keys: 0 })))
     }
 
-    /// Ends the reservation of held room.
+    /// Ends a staged value's reservation.
     pub(in crate::store) fn release(&self, room: HeldRoom) {
         room.end(&mut self.index.lock());
     }

@@ -36,7 +36,7 @@ impl MountSizes {
         MountSizes { kept_quota: read(), ..self }
     }
 
-    /// Adds the quota in a text of [`Quotas::mount_quota`], unless one is kept already.
+    /// Adds the run-time quota from `text`, a result of [`Quotas::mount_quota`], unless `kept_quota` is already set.
     pub(crate) fn or_as_in(self, text: &str) -> MountSizes {
         let quota = self.quota_in(text).filter(|quota| *quota != self.size);
         MountSizes { kept_quota: self.kept_quota.or(quota), ..self }
@@ -65,7 +65,7 @@ impl Sizes {
 }
 
 impl Quotas {
-    /// Applies a mount's settings, and forgets the quota of an earlier mount.
+    /// Applies a mount's settings. Without a `kept_quota`, it also deletes the run-time quota that an earlier mount saved.
     pub(crate) fn set_mount_sizes(&self, mount: MountSizes) {
         if mount.kept_quota.is_none()
             && let Err(e) = self.disk.spare().retry(|| os::xattr_remove(self.disk.data(), XATTR))
@@ -115,7 +115,7 @@ impl Quotas {
         (sizes.quota, sizes.disk_bytes)
     }
 
-    /// The quota and the `--size` in the form of the attribute. `None` if the store is not mounted.
+    /// The quota and `--size` as the text that [`XATTR`] holds. `None` if the store is not mounted.
     pub(in crate::store) fn mount_quota(&self) -> Option<String> {
         let sizes = self.sizes.lock();
         sizes.option.map(|size| format!("{} {size}", sizes.quota))
@@ -132,7 +132,7 @@ impl Quotas {
         self.apply(&sizes);
     }
 
-    /// The quota is never less than the reserves, which were accepted under a larger one.
+    /// Sets the quota and `--min-free` in bytes. The quota is never less than the sum of the tenants' reserves.
     fn apply(&self, sizes: &Sizes) {
         let wanted = sizes.quota.bytes_of(sizes.disk_bytes);
         let reserved = self.index.lock().reserves_but(None);

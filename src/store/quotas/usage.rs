@@ -11,7 +11,7 @@ use crate::store::index::ROOT;
 use crate::store::index::tenant_entry::Usage;
 
 impl Quotas {
-    /// Returns whether room for a value may be held: all reservations together then stay a small part of each limit.
+    /// Returns whether a closed value may keep a reservation: all reservations must stay a small part of each limit.
     pub(in crate::store) fn may_hold(&self, tenant_epoch: &TenantEpoch, needs: SpaceRequest) -> bool {
         let index = self.index.lock();
         let reserved = Usage { bytes: index.reserved_bytes + needs.bytes, keys: index.reserved_keys + 1 };

@@ -1,4 +1,4 @@
-//! The store's part in requests for many keys: look-ups that the index answers, and descriptors of records for clients.
+//! The store's part in batched requests: look-ups that the index answers, and record descriptors lent to clients.
 
 use std::fs::File;
 
@@ -39,7 +39,7 @@ impl ValueReader {
         may_read: impl FnOnce(&File, Attr) -> Result<()>,
     ) -> Result<Option<File>> {
         let refused = || Error::new(Kind::Unsupported, "the value must be opened by its path");
-        // A request that verified many checksums would take so long that its client would take the drive for stalled.
+        // Do not verify checksums here: a batch would take so long that its client would consider the drive stalled.
         if self.prepares_first(id, false) {
             self.count_refused_loan(id, LoanRefusal::Unverified);
             return Err(refused());
@@ -53,10 +53,10 @@ impl ValueReader {
             return Err(refused());
         }
         may_read(&value.file, value.attr)?;
-        // After the record's deletion, the node's handle is the only way to ask about it.
+        // Once the record is deleted, only its file handle can tell whether a client still has it open.
         let handle = self.records.note_handle(id, &value.file);
         let opened = through.open(handle);
-        // In the lending mount, the daemon has only the rights of others.
+        // Through the lending mount, the daemon has only the permissions that the record's mode gives to "others".
         if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
             self.count_refused_loan(id, LoanRefusal::Private);
         }
@@ -65,7 +65,7 @@ impl ValueReader {
         Ok(Some(lent))
     }
 
-    /// Counts a refusal for the tenant of a value or directory.
+    /// Counts a refusal to lend a descriptor, for the tenant of a value or directory.
     pub(crate) fn count_refused_loan(&self, id: NodeId, why: LoanRefusal) {
         if let Ok(home) = self.records.tenant_epoch_of(id) {
             self.index.lock().traffic.count_refused_loan(home.number, why);
@@ -75,7 +75,7 @@ impl ValueReader {
     /// Reads from the disk what [`ValueReader::lend_value`] needs: the record's inode, and the block in which the kernel looks for an ACL.
     pub(crate) fn prepare_to_lend(&self, id: NodeId, through: &Handles) {
         let handle = || self.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
-        // This finds the handle, if the record's path is not cached.
+        // Reading the attributes stores the file handle as a side effect, if the record's path is not cached.
         if !handle().is_known() {
             drop(self.tree.attr(id));
         }

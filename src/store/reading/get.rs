@@ -30,7 +30,7 @@ impl ValueReader {
         Ok(Some(value))
     }
 
-    /// All steps of a get but the count. The key stays locked.
+    /// Runs all steps of a get except counting the use. Returns the value with its key still locked.
     pub(in crate::store) fn open_checked(&self, id: NodeId) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
         if self.tree.is_hidden(id) || self.disk.health().is_failed() {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! `ValueReader` opens and lends values, and sums and verifies their checksums. It owns no state.
+//! `ValueReader` opens values, lends their descriptors to clients, and computes and verifies checksums. It owns no state.
 //!
 //! It may call `HitCounter`, `KeyTree`, `Lifetimes` and `Records`.
 

@@ -1,4 +1,4 @@
-//! Sums a value for its checksum, and verifies a value that a crash may have damaged before it is served.
+//! Computes a value's checksum, and verifies a value that a crash may have damaged before it is served.
 
 use std::fs::File;
 use std::sync::Arc;

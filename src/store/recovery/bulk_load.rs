@@ -45,7 +45,7 @@ pub(in crate::store) struct ScannedRecord<'a> {
     /// The record is in the attached directory.
     pub(in crate::store) attached: bool,
     pub(in crate::store) attr: &'a Attr,
-    /// Known only in a store that has lent records, which needs it after their deletion.
+    /// The record's file handle. It is read only if the store has lent descriptors, to track records after their deletion.
     pub(in crate::store) handle: FileHandle,
     /// The record's position in the saved eviction order.
     pub(in crate::store) saved_rank: SavedRank,

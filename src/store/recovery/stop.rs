@@ -44,10 +44,10 @@ struct Plan {
     tenants: Vec<Option<Tenant>>,
     /// The directories below the tenants, each after its parent.
     directories: Vec<Slot>,
-    /// The number by which entries name each directory.
+    /// The number by which checkpoint entries refer to each directory, by its slot.
     numbers: HashMap<Slot, u32>,
     keys: u64,
-    /// The bytes in the trash, if those and `parts` account for all that removals have yet to delete.
+    /// The bytes in the trash. `None` unless they and `parts` account for all that removals have yet to delete.
     trash_bytes: Option<u64>,
 }
 
@@ -62,7 +62,7 @@ struct Encoded {
 }
 
 impl Recovery {
-    /// Does the part of a stop that can be done while clients are served. A failure is left for the stop to meet again.
+    /// Does the part of a stop that can be done while clients are served. A failure is only logged: the stop tries again.
     pub(crate) fn prepare_hand_over(&self) {
         let prepared = self.write_times().and_then(|()| self.write_order());
         self.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
@@ -125,7 +125,7 @@ impl Recovery {
         let step = LongStep::begin(Phase::SavingDirectories);
         let is_dirty = |node: &Node| node.dir.as_ref().is_some_and(|dir| dir.dirty && dir.recorded);
         let dirs: Vec<NodeId> = self.index.nodes_where(is_dirty).collect();
-        // A record that is not cached costs a read of a busy disk, and clients may be waiting for all of them.
+        // Use many threads: each uncached record costs a read of a busy disk, and clients may be waiting for all of them.
         Walkers::waiting_for_disk(dirs.len(), &AtomicBool::new(false)).for_each(&dirs, |id, _| {
             self.write_times_of(*id)?;
             step.advance(1);
@@ -175,7 +175,7 @@ impl Recovery {
         let mut index = self.index.lock();
         let plan = self.plan(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
-        // A torn checkpoint fails its checksum, and after a hand-over the next daemon deletes this one within seconds.
+        // Do not sync at a hand-over: a torn checkpoint fails its checksum, and the next daemon deletes it within seconds.
         let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
         let step = LongStep::begin(Phase::SavingCheckpoint);
         let mut sum = Sum::default();

@@ -1,7 +1,7 @@
 //! Takes the tenants that the store no longer has out of its ledger. `ledger/baseline.rs` has the rules.
 //!
-//! A start refuses an epoch directory or a trash that is newer than its tenant's marker. So a marker goes only once
-//! the tenant's directories are durably gone.
+//! A start refuses an epoch directory, live or in the trash, that is newer than its tenant's marker. So a marker is dropped
+//! only once the tenant's directories are durably gone.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub(crate) enum BaselineOwner {
 }
 
 impl Removing {
-    /// Drops the ledger's rows of deleted tenants, except those of the latest ones.
+    /// Drops the ledger's rows of deleted tenants, except the most recent ones and those that the baseline does not cover.
     pub(crate) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
         let storage = &self.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;
@@ -47,7 +47,7 @@ impl Removing {
         for part in deleted.chunks(limits::TENANTS_DROPPED_AT_ONCE).take_while(|_| !self.is_stopping()) {
             let _names = self.lock_tenants();
             let in_use = self.tenants_in_use()?;
-            // A name may have come and gone again since the sync above.
+            // A tenant may have been created and deleted again since the sync above.
             self.disk.tenants().sync()?;
             let gone = part.iter().map(|(tenant, _)| tenant).filter(|tenant| !in_use.contains(tenant));
             storage.drop_tenants(&Vec::from_iter(gone))?;

@@ -81,7 +81,7 @@ impl Removing {
         Ok(())
     }
 
-    /// Counts the files that no removal deletes.
+    /// Counts the files that no removal deletes: quarantined files of unknown ownership, and rejected attached entries.
     pub(crate) fn leftovers(&self) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for file in self.quarantined()?.into_iter().filter(|file| file.owner.is_none()) {

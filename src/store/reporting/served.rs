@@ -41,7 +41,7 @@ impl Served {
 }
 
 impl Reporter {
-    /// The shares for a status and the `counts` of its tenants. With `is_of_tenant` the whole is that of its only tenant.
+    /// The `served` report for a status and its tenants' `counts`. `is_of_tenant` says that the status is one tenant's.
     pub(crate) fn served(
         &self,
         status: &StoreStatus,

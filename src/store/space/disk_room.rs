@@ -171,11 +171,11 @@ impl Capacity {
         bytes.saturating_add(spare)
     }
 
-    /// Returns whether `bytes` are free, or become free before `deadline` as evicted bytes arrive.
+    /// Returns whether `bytes` are free, or become free before `deadline` as the filesystem frees evicted blocks.
     fn await_free_bytes(&self, bytes: u64, deadline: Instant) -> Result<bool> {
         let begun = Instant::now();
         while self.disk.space_with_margin(bytes)?.available_bytes < bytes {
-            // Other evictors may keep bytes coming, so this leaves the caller time to evict again.
+            // Other evictors can prolong this wait without end, so it is cut short to leave the caller time to evict again.
             if !self.disk.pause_for_coming_bytes(deadline.min(begun + limits::ROOM_WAIT / 4))? {
                 return Ok(false);
             }
@@ -183,7 +183,7 @@ impl Capacity {
         Ok(true)
     }
 
-    /// Runs a call that allocates blocks. If XFS or btrfs refuses it although they showed room, calls `make_room` and tries again.
+    /// Runs a call that allocates blocks. If XFS or btrfs refuses it despite free space, calls `make_room` and retries.
     pub(in crate::store) fn allocate_as_room_comes(
         &self,
         mut allocate: impl FnMut() -> Result<()>,

@@ -26,7 +26,7 @@ use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::quotas::limit::{Level, Limit};
 
-/// One refusal frees one part in this many of the stored bytes, like the floor of a full disk.
+/// Each refusal evicts 1/20 of the stored bytes, the same share as the floor of a full disk.
 const FREED_SHARE: u64 = 20;
 
 impl Capacity {
@@ -64,10 +64,10 @@ impl Capacity {
         done
     }
 
-    /// Makes the limit's present use its size, so that the keeper evicts before the filesystem refuses again.
+    /// Takes the limit's current use as its learned size, so that the keeper evicts before the filesystem refuses again.
     fn learn_size(&self, limit: Limit) {
         let stored = limit.used(&self.index.lock());
-        // Room is left for as many writes as there are now, but one runaway writer must not shrink the cache.
+        // Allow for the files being written. The size is never below the stored bytes, so no writer shrinks the cache.
         let size = stored.max((stored + self.meter.written_bytes()) / 4 * 3);
         self.quotas.learned_sizes().learn(limit.tenant(), size);
     }
@@ -96,14 +96,14 @@ impl Capacity {
         self.errors.note_error(REACHED.to_owned());
     }
 
-    /// The limit whose keys count against the quota that has refused a writer. A user's quota is paid by the
-    /// tenant of that user that has the most to give.
+    /// The limit to evict for after a quota of the filesystem has refused a write of tenant `writer`. For a user's quota,
+    /// that is the limit of the user's tenant with the most evictable bytes.
     fn refusing_limit(&self, index: &Index, writer: u32) -> Limit {
         if self.disk.has_one_quota() {
             return Limit::DiskBytes;
         }
         let owner = |tenant: &TenantEntry| index.dir(tenant.node).ok().map(|dir| dir.attr.uid);
-        // A directory of root says nothing about who writes in it.
+        // A tenant directory that root owns says nothing about which user writes in it.
         let user = index.tenants.get(writer as usize).and_then(owner).filter(|uid| *uid != 0);
         let of_user = index.tenants.iter().filter(|tenant| user.is_some() && owner(tenant) == user);
         let largest = of_user.max_by_key(|tenant| tenant.charged_bytes().saturating_sub(tenant.held_bytes()));

@@ -88,7 +88,7 @@ impl Capacity {
         Room { level, used, adds: limit.of(adds), standing, tally, reserve }
     }
 
-    /// Returns whether a remedy cannot help. It blocks for nothing, so any close can ask it.
+    /// Returns whether a remedy cannot help. The check never blocks, so a close may run it on any thread.
     fn is_sure_to_fail(&self, room: &Room, remedy: Remedy, put: Put, adds: Usage) -> bool {
         match remedy {
             Remedy::Evict => {
@@ -103,7 +103,7 @@ impl Capacity {
         }
     }
 
-    /// Does what a remedy needs before an ordinary eviction. Returns `None` if the put may go on to that.
+    /// Carries out the part of a remedy that precedes an ordinary eviction. Returns `None` if that eviction should follow.
     fn clear_the_way(&self, room: &Room, remedy: Remedy, put: Put, place: Place) -> Option<End> {
         let reclaim = || self.evicting.reclaim_directories_for_room(room.level.limit);
         match remedy {

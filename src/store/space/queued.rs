@@ -30,7 +30,7 @@ impl<'a> Queued<'a> {
         self.place.unwrap_or(Place::LAST)
     }
 
-    /// Joins the queue, unless the put is in it. `rooms` are what the put has found.
+    /// Joins the queue, unless the put is in it already. `rooms` are the limits as the put last saw them.
     pub(super) fn join(&mut self, rooms: &[Room]) -> Place {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
@@ -40,7 +40,7 @@ impl<'a> Queued<'a> {
         })
     }
 
-    /// Records what the put has found under this hold of the lock.
+    /// Records in the queue what the put lacks. `index` must have stayed locked since `rooms` were read.
     pub(super) fn note_look(&self, index: &mut Guard<'_>, rooms: &[Room]) {
         if let Some(place) = self.place {
             index.waiting.note_look(place);
@@ -67,8 +67,8 @@ impl<'a> Queued<'a> {
         true
     }
 
-    /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping
-    /// if that deadline has passed. `rooms` are what the put has found.
+    /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping if that
+    /// deadline has passed. `rooms` are the limits as the put last saw them.
     pub(super) fn sleep(&mut self, limit: Limit, rooms: &[Room]) -> bool {
         stall!("reserve.pause");
         let place = self.place();

@@ -1,4 +1,4 @@
-//! Judges a user of a stand-in by a store's own permissions.
+//! Checks the real store's permissions for a user who has worked in the stand-in.
 
 use super::StandInState;
 use crate::error::Result;
@@ -8,7 +8,7 @@ use crate::os::acl::Acl;
 use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::removal::kept_directories::ACCESS_ACL;
 
-/// A user with its groups, in the IDs that files have.
+/// A user and its groups, with the IDs that the store's files use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) uid: u32,
@@ -16,7 +16,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// A user who has only the rights of all others.
+    /// A user who owns nothing and is in no group, so that only the permissions for "others" apply.
     pub(crate) const ANYBODY: User = User { uid: u32::MAX, groups: Vec::new() };
 
     pub(crate) fn of(who: &Credentials) -> User {
@@ -30,7 +30,7 @@ impl StandInState {
         self.index.lock().child(parent, name)
     }
 
-    /// Whether a user may look names up in a directory, or as its owner could allow that.
+    /// Whether a user may look names up in a directory. Its owner always may, since the owner could chmod it.
     pub(crate) fn may_search(&self, user: &User, dir: NodeId) -> bool {
         self.is_owner(user, dir) || self.grants(user, dir, SEARCH)
     }

@@ -1,6 +1,6 @@
-//! The change back: a store that has opened takes over what programs have made in its stand-in.
+//! The *change back*: once the real store is open, it takes over what programs have created in its stand-in.
 //!
-//! Clients wait meanwhile, so each step has a limit for each tenant. What is not carried counts as evicted.
+//! Clients wait meanwhile, so each step has a limit for each tenant. Whatever is not copied counts as evicted.
 
 use super::StandInState;
 use super::directories::carry_directories;

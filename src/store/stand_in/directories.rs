@@ -1,4 +1,4 @@
-//! The change back for tenants and directories, which programs go on using.
+//! The change back for tenants and directories: copies them from the stand-in, since programs go on using them.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -12,8 +12,8 @@ use crate::store::index::{NodeId, ROOT};
 /// The most records that are written for one tenant's directories: those of an outline, and as many new ones.
 const MOST_RECORDS: usize = 2 * limits::KEPT_DIRECTORIES;
 
-/// The store's node for each directory of a stand-in whose whole path has the same permissions in both.
-/// What the kernel has allowed there, it would also have allowed in the store.
+/// Maps a stand-in's directory to the real store's node, if its whole path has the same permissions in both. Whatever the
+/// kernel has allowed in such a directory, it would also have allowed in the real store.
 pub(in crate::store) type Alike = HashMap<NodeId, NodeId>;
 
 struct Carrier<'a> {
@@ -44,11 +44,11 @@ pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, i
 }
 
 impl Carrier<'_> {
-    /// Goes on after an error, and returns the first one.
+    /// Copies one tenant's directories to the store, breadth first. Goes on after an error, and returns the first one.
     fn carry_tenant(&mut self, top: NodeId) -> Result<()> {
         self.records_left = MOST_RECORDS;
         let mut outcome = Ok(());
-        // Each entry has the store's node for its parent. Directories that were made on demand come last.
+        // Each entry is a stand-in's directory and the store's node for its parent. Implied directories come last.
         let mut recorded = VecDeque::from([(top, ROOT)]);
         let mut implied = VecDeque::new();
         for _ in 0..limits::STAND_IN_DIRECTORIES {
@@ -78,7 +78,7 @@ impl Carrier<'_> {
         outcome
     }
 
-    /// The store's directory for the stand-in's `id`, in the store's directory `parent`.
+    /// Finds or creates, in the store's directory `parent`, the counterpart of the stand-in's directory `id`.
     fn find_or_make(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
         let name = self.stand_in.tree.place(id)?.1;
         if let Some(stored) =
@@ -104,7 +104,7 @@ impl Carrier<'_> {
         Ok(())
     }
 
-    /// Fails if the store would not have let the maker of the stand-in's directory `id` make it in `parent`.
+    /// Fails unless the user who made the directory `id` in the stand-in may also make it in the store's `parent`.
     fn require_permission(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
         let above = self.stand_in.tree.parent(id)?;
         let attr = self.stand_in.index.lock().dir(above)?.attr;
@@ -116,7 +116,7 @@ impl Carrier<'_> {
         Err(Error::new(Kind::AccessDenied, format!("user {} may not make it in the store", owner.uid)))
     }
 
-    /// Repeats the changes to a directory's permissions and limits, where the store has those that the stand-in began with.
+    /// Applies a directory's changed permissions and limits to the store, if the store's still equal the stand-in's origin.
     fn carry_settings(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
         let now = self.stand_in.describe(id, None, true)?;
         if self.is_blank {
@@ -124,7 +124,7 @@ impl Carrier<'_> {
         }
         let stored = self.store.describe(stored_id, None, true)?;
         let Some(origin) = self.stand_in.origin(id) else {
-            // A stand-in cannot see a directory that has no record, so its owner may have made it anew.
+            // A stand-in cannot see the store's implied directories, so the owner may have created this one again there.
             let is_made_anew = id != ROOT
                 && self.store.records.is_implied(stored_id)
                 && !self.stand_in.records.is_implied(id);
@@ -159,7 +159,7 @@ impl Carrier<'_> {
         Ok(())
     }
 
-    /// Has a pending removal of a tenant make the stand-in's directories at its end. They may be newer than the request.
+    /// Makes a tenant's pending removal recreate the stand-in's directories, since they may be newer than the request.
     fn keep_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
@@ -170,7 +170,7 @@ impl Carrier<'_> {
                 continue;
             }
             pending.extend(self.stand_in.index.subdirectories(id));
-            // A program's working directory may have no record. The many that are made on demand come after it.
+            // An implied directory may be a program's working directory, so keep it while plenty of records are left.
             if self.stand_in.records.is_implied(id) && self.records_left <= limits::KEPT_DIRECTORIES {
                 continue;
             }

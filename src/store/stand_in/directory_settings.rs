@@ -1,4 +1,4 @@
-//! All that decides who may use a directory, and a tenant's limits, in the form in which one store passes them to another.
+//! A directory's owner, mode and ACLs, and a tenant's limits, in the form in which one store passes them to another.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,7 +22,7 @@ const TENANT_ATTRIBUTES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIE
 
 type Attributes = BTreeMap<String, Vec<u8>>;
 
-/// Daemons of different releases exchange these settings as JSON, so the members keep their names.
+/// The settings of one directory. Daemons of different releases exchange them as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(in crate::store) struct Directory {
@@ -88,7 +88,7 @@ impl Directory {
         self.owner() == other.owner() && self.attributes == other.attributes
     }
 
-    /// Withdraws a tenant's claim that all its directories are open to its group. A stand-in has only some of them.
+    /// Resets a tenant's note that all its directories are open to its group, since the stand-in saw only some of them.
     pub(in crate::store) fn with_unchecked_directories(mut self) -> Directory {
         if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES) {
             *state = b"new".into();
@@ -136,7 +136,7 @@ impl StandInState {
                 directory.attributes = last.attributes.clone();
             }
             _ if directory.tenant.is_some() => {}
-            // The unknown ACL may deny what the mode grants.
+            // The ACL could not be read and may deny what the mode grants, so allow only the owner.
             _ => directory.mode &= !0o077,
         }
         Ok(directory)

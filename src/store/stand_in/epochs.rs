@@ -12,12 +12,12 @@ use crate::scope::{Generation, Mode, Scope};
 use crate::store::removal::deleted_tenants::BaselineOwner;
 use crate::store::{Removal, StoreRoot};
 
-/// How often a ledger is read that another process may be writing.
+/// How many times to try reading a ledger that another process may be writing.
 const LEDGER_LOOKS: usize = 3;
 
 impl StandInState {
-    /// Carries out in this stand-in the removals that it has not seen. They take its values, and leave its directories.
-    /// It has already been told of every removal up to the generation `heard`.
+    /// Carries out in this stand-in the removals that it has not seen. They delete its values, and keep its directories.
+    /// The stand-in has already been told of every removal up to the generation `heard`.
     pub(crate) fn raise_epochs(
         &self,
         removed: &Applied,

@@ -16,11 +16,11 @@ use crate::store::index::{NodeId, NodeState};
 use crate::store::lifetimes::ttl::own_ttl;
 use crate::store::metering::verdict::STAND_IN_FILE_BYTES;
 
-/// The most files that are carried. The tenants that have written share this equally.
+/// The most files that are copied from a stand-in. Each tenant that has written gets an equal share.
 const MOST_FILES: usize = 1024;
 
 impl StandInState {
-    /// Evicts the files that this stand-in got without the drive, since nobody has checked their names against the store.
+    /// Evicts the files written to this stand-in without the drive, whose names were not checked against the store.
     pub(in crate::store) fn evict_unlisted(&self, opening: &OpeningStore) -> Result<()> {
         for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
             let identity = self.tree.identity(id)?;
@@ -51,7 +51,7 @@ impl StandInState {
         if has_dropped { self.horizon.sync_names() } else { Ok(()) }
     }
 
-    /// Puts the stand-in's files that were `written` during a scan.
+    /// Copies the stand-in's files with the `written` keys into this store. A file that cannot be copied counts as evicted.
     pub(in crate::store) fn carry_files(
         &self,
         stand_in: &StandInState,

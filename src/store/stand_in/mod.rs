@@ -1,7 +1,7 @@
-//! A store that stands in for one that cannot serve.
+//! A *stand-in* is a temporary store that serves the mount while the real store is being opened, or its drive is missing.
 //!
-//! Engines do not start unless they can make directories and write small files of settings. A stand-in keeps those in
-//! memory, and refuses anything as large as a value (`metering/verdict.rs`). `control/stand_in.rs` says what else it serves.
+//! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
+//! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
 //!
 //! `StandInState` owns no state. It may call `DiskCheck`, `Namespace`, `Tenants`, and the lower rooms among its
 //! fields. It also reads the other store through that store's `StandInState`.

@@ -1,7 +1,7 @@
 //! A stand-in's first directories, and the settings with which each began: its *origin*.
 //!
-//! The change back carries a changed setting only into a directory that equals the origin. The kernel has then checked
-//! the change against the store's true owner. A directory that a program has made or moved has no origin.
+//! The change back applies a changed setting only if the real store's directory still equals the origin, since only then
+//! has the kernel checked the change against the true owner. A directory that a program made or moved has no origin.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -20,8 +20,8 @@ use crate::store::index::{NodeId, ROOT};
 const ORIGIN: &str = "user.fencefs.origin";
 
 impl StandInState {
-    /// Gives this stand-in the outline's tenants that it lacks. One that `is_new` also gets the settings of the
-    /// directories that every store has.
+    /// Gives this stand-in the outline's tenants that it lacks. If the stand-in `is_new`, the root and the default tenant
+    /// also get the outline's settings.
     pub(crate) fn adopt_tenants(&self, outline: &Outline, is_new: bool) -> Result<()> {
         self.raise_epochs(&outline.epochs(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
@@ -45,7 +45,7 @@ impl StandInState {
         Ok(())
     }
 
-    /// Gives this stand-in the whole outline. It does so only once, so that a deleted directory stays away.
+    /// Gives this stand-in the whole outline. This happens only once, so that a deleted directory does not come back.
     pub(crate) fn adopt_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
         if self.root.dir.stat(layout::OUTLINE)?.is_some() {
             return Ok(());

@@ -1,6 +1,6 @@
-//! The outline of a store: its tenants and their upper directories, with all that decides who may use them.
+//! The *outline* of a store: its tenants and their upper directories, with their owners, modes, ACLs and limits.
 //!
-//! A stand-in, and the store on a new drive, begin with the outline of the last store. So volumes work on.
+//! A stand-in, or a store on a new drive, begins with the last store's outline, so that programs still find their paths.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
@@ -22,19 +22,19 @@ use crate::store::index::{NodeId, ROOT};
 use crate::store::root::root_file::{read_root_file, write_root_file};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-/// The most directories below the tenants. Clients wait while a stand-in makes them.
+/// The most directories below the tenants that an outline holds. Clients wait while a stand-in makes them.
 const MOST_DIRECTORIES: usize = 4096;
 
-/// Daemons of different releases exchange an outline as JSON, so its members keep their names.
+/// A store's outline. Daemons of different releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Outline {
     storage_id: String,
     /// By path, so that parents come first. The root's path is empty, and each name adds a slash and its encoding.
     directories: BTreeMap<String, Directory>,
-    /// The generation of each tenant's latest removal, also of one that was deleted lately. The empty name has the global one.
+    /// The generation of each tenant's latest removal, recently deleted tenants included. The global scope's name is empty.
     removals: BTreeMap<String, u64>,
-    /// What stands for the removals of the other deleted tenants.
+    /// The ledger's baseline, which replaces the removals of tenants that were deleted longer ago.
     baseline: Baseline,
     /// The store's quota with the `--size` that it overrides. It lasts only as long as the mount.
     mount_quota: String,
@@ -97,7 +97,7 @@ impl Outline {
         !self.is_empty() && self.storage_id != root.storage_id().to_string()
     }
 
-    /// The outline in a JSON text, which the rest of a longer one may follow. It is empty if the text is not whole.
+    /// Parses an outline, ignoring trailing bytes left from a longer one. Incomplete JSON gives an empty outline.
     pub(crate) fn parse(text: &[u8]) -> Outline {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
@@ -114,8 +114,8 @@ impl Outline {
         Outline { mount_quota: String::new(), ..Outline::parse(&text.ok().flatten().unwrap_or_default()) }
     }
 
-    /// Reads the tenants of a store that another process has locked. A tenant keeps the directories that it has in this
-    /// outline, unless a removal has cleared it since. Returns `None` for a new or another store, which will get this outline.
+    /// Updates this outline from the tenants of a store that another process has locked. A tenant keeps its directories
+    /// unless a removal has cleared it since. Returns `None` if the store is new or is not the outline's own.
     pub(crate) fn with_tenants_of(&self, store: &Path) -> Result<Option<Outline>> {
         let tenants = match Dir::open_root(&store.join(layout::DATA).join(layout::TENANTS)) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
@@ -133,7 +133,7 @@ impl Outline {
             let known = self.directories.get(&path).and_then(|it| it.tenant.as_ref());
             let epoch = known.map(|known| known.epoch.clone()).unwrap_or_default();
             if !epoch.is_empty() && top.stat(&epoch)?.is_some() {
-                // The character after the slash is 0.
+                // `0` follows `/` in ASCII, so this range holds exactly the paths below the tenant.
                 let below = self.directories.range(format!("{path}/")..format!("{path}0"));
                 directories.extend(below.map(|(path, directory)| (path.clone(), directory.clone())));
             }
@@ -161,7 +161,7 @@ impl StandInState {
         );
         outline.note_removals(self.root.storage().applied().scopes());
         outline.note_removals(self.root.storage().removals_before_joining().scopes());
-        // The baseline is read last, because it rises before the removals go.
+        // Read the baseline last: it is raised before removals are dropped from the ledger, so none can be missed.
         outline.note_baseline(&self.root.storage().baseline());
         outline.mount_quota = self.quotas.mount_quota().unwrap_or_else(|| last.mount_quota.clone());
         let mut room = MOST_DIRECTORIES;
@@ -189,7 +189,7 @@ impl StandInState {
     pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
         self.disk_check.require_parts()?;
-        // A removal may have overtaken the caller. The lock orders this write and `clear_saved_outline`.
+        // A removal may have run since the outline was made. The lock orders this write with `clear_saved_outline`.
         let _order = self.removing.lock_tenants();
         match outline.map(|outline| self.without_removed(outline)) {
             Some(outline) => write_root_file(&self.root.dir, layout::OUTLINE, &outline.to_json(), false),
@@ -227,8 +227,8 @@ impl StandInState {
         children.into_iter().filter_map(with_path).collect()
     }
 
-    /// Makes the tenants and directories of the `last` store, which this one replaces. A store that `is_blank` also
-    /// gets the settings of those that exist.
+    /// Makes the tenants and directories of the `last` store, which this one replaces. If this store `is_blank`, the
+    /// directories that it already has get the outline's settings too.
     pub(in crate::store) fn continue_outline(&self, last: &Outline, is_blank: bool) {
         for (path, directory) in last.directories() {
             let made = match (self.node_of_path(path), self.place_of_path(path)) {

@@ -1,7 +1,7 @@
 //! What a stand-in reads from the store that is being opened.
 //!
-//! A record's path follows from its key, so the stand-in finds a single record without the index. It takes each
-//! directory from there at its first use, and the kernel then checks the true permissions.
+//! A record's path follows from its key, so the stand-in can find a single record without the store's index. It copies each
+//! directory from the store at its first use, so that the kernel checks the true permissions.
 
 use std::fs::File;
 
@@ -29,7 +29,7 @@ impl StandInState {
         if !is_missing() {
             return Ok(());
         }
-        // The first use of a volume brings an event loop here, which refuses every sync. These reach only a tmpfs.
+        // Use another thread: the caller may be an event loop, which must not sync. These syncs reach only a tmpfs.
         let make = || self.note_origin(self.make_described(parent, name, &directory)?);
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, make);
@@ -47,7 +47,7 @@ impl StandInState {
         }
     }
 
-    /// Whether the store may have something under this name that a new entry of `who` must not replace.
+    /// Whether the real store may have an entry with this name that the user `who` must not replace by one of `kind`.
     pub(crate) fn protects(
         &self,
         dir: NodeId,
@@ -75,7 +75,7 @@ impl StandInState {
             let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
             Ok(!who().may_take(guard, os::stat(&file)?.uid) || !self.has_stored_permissions(dir)?)
         };
-        // The request itself reports a name that is wrong.
+        // Only a disk error counts as protected. An invalid name is left for the request itself to report.
         judge().unwrap_or_else(|e| e.is_of_disk())
     }
 
@@ -91,7 +91,7 @@ impl StandInState {
         opening.supersede(&self.records.tenant_epoch_of(dir)?.tenant, &key)
     }
 
-    /// Whether a directory and those above it are as in the store. Those from a time without the drive may not be.
+    /// Whether a directory and its ancestors have the real store's permissions. Those made without the drive may not.
     fn has_stored_permissions(&self, mut dir: NodeId) -> Result<bool> {
         while dir != ROOT {
             let (parent, name) = self.tree.place(dir)?;
@@ -123,7 +123,7 @@ impl StandInState {
         epoch.open_file(format!("{}/{digest}", shards.path(digest)), false)
     }
 
-    /// The store's directory with the records of a node's tenant, and how they are spread in it.
+    /// Opens the real store's epoch directory for a node's tenant, and returns it with its shard layout.
     fn stored_epoch(&self, id: NodeId) -> Result<Option<(Dir, Shards)>> {
         let layout = self.disk.health().opening.get().and_then(|opening| opening.layout.as_ref());
         let Some(((shards, removed), top)) = layout.zip(self.stored_tenant(id)?) else { return Ok(None) };
@@ -131,7 +131,7 @@ impl StandInState {
         Ok(top.open_dir_if_any(epoch.to_string())?.map(|dir| (dir, *shards)))
     }
 
-    /// The store's directory for a node's tenant.
+    /// Opens the real store's directory of a node's tenant.
     fn stored_tenant(&self, id: NodeId) -> Result<Option<Dir>> {
         let Some(opening) = self.disk.health().opening.get().filter(|_| id != ROOT) else { return Ok(None) };
         let tenants = opening.path.join(layout::DATA).join(layout::TENANTS);

@@ -16,14 +16,14 @@ use crate::store::index::{NodeId, ROOT};
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Holders {
     pub(super) known: BTreeSet<Holder>,
-    /// Whether there may be others, which cannot be revoked.
+    /// Whether the file may also be open through unknown inodes, which cannot be revoked.
     pub(super) has_unknown: bool,
-    /// Whether the mount has seen one of them opened for reading.
+    /// Whether the mount has seen the file opened for reading.
     pub(super) can_read: bool,
 }
 
 impl Holders {
-    /// One holder. It is unknown if the mount could not name it.
+    /// A set of one holder. `None` stands for a holder that the mount could not name.
     pub(super) fn of(holder: Option<Holder>) -> Holders {
         Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none(), can_read: false }
     }
@@ -41,7 +41,7 @@ pub(in crate::store) struct Survivor {
     pub(super) file: Arc<File>,
     pub(super) holders: Holders,
     is_written: bool,
-    /// No descriptor can read the file, or none works any more.
+    /// No descriptor can read the file, or all its descriptors have been revoked.
     is_unreadable: AtomicBool,
     is_being_revoked: AtomicBool,
     has_failed_revoke: AtomicBool,
@@ -103,7 +103,7 @@ impl Survivors {
         self.add_survivor(id, file, holders.clone(), Access::ReadWrite).map(|()| true)
     }
 
-    /// Adopts a survivor that no key has. `tenant` is its tenant's number, if that is known.
+    /// Adopts a survivor that is not the record of any key. `tenant` is its tenant's number, if that is known.
     pub(super) fn adopt_unlinked(
         &self,
         tenant: Option<u32>,
@@ -149,8 +149,8 @@ impl Survivors {
         Ok(())
     }
 
-    /// Releases the survivors that programs have closed, and counts those that are read and have lost their name. Does the same for
-    /// lent records.
+    /// Releases the survivors that programs have closed, and counts the space of read-only survivors that were unlinked.
+    /// Does the same for lent records.
     pub(in crate::store) fn poll(&self) {
         for (id, survivor) in self.all() {
             // Lock the key, so that no other thread of the daemon opens the file during the check.
@@ -164,7 +164,7 @@ impl Survivors {
                 self.index.lock().set_unlinked_bytes(id, bytes);
             }
         }
-        // This comes last, because the daemon's own descriptor of a survivor holds the record too.
+        // This comes last, because the daemon's own descriptor of a survivor would make a lent record seem still open.
         self.records.poll_loans();
     }
 
@@ -180,7 +180,7 @@ impl Survivors {
         index.release(id, 1);
     }
 
-    /// Begins to stop the old descriptors of a value that the write watch has discarded. Returns whether they allow its truncation now.
+    /// Begins to stop the descriptors of a discarded survivor. Returns whether its file may be truncated now.
     pub(in crate::store) fn cut_off(&self, id: NodeId, is_room_needed: bool) -> bool {
         let Some(survivor) = self.by_node.lock().get(&id).cloned() else { return true };
         // An immutable file cannot be deleted, so one that is still in the trash must wait.

@@ -16,7 +16,7 @@ use crate::store::open_writes::StagedState;
 /// An inode of a mount, through which programs have a file of the store open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Holder {
-    /// Tells the mount's connection from all others since the host's start.
+    /// Identifies the mount's FUSE connection among all since the host booted.
     pub(crate) connection: u64,
     pub(crate) inode: u64,
 }
@@ -28,7 +28,7 @@ pub(crate) struct OpenFile {
     pub(crate) can_read: bool,
 }
 
-/// The mount, as far as the kernel reads and writes its files without asking. No method may wait.
+/// The store's view of the mount's passthrough files. No method may block.
 pub(crate) trait Descriptors: Send + Sync {
     /// The files that are open with passthrough.
     fn open_files(&self) -> Vec<OpenFile>;
@@ -40,7 +40,7 @@ pub(crate) trait Descriptors: Send + Sync {
     fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>);
 }
 
-/// Whose a readable staged file is. Daemons up to version 0.4 leave both parts out.
+/// The tenant and holder of a readable staged file, as stored in its attribute. Daemons up to 0.4 store neither.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct Label {
     /// A hash of the tenant's name, since a long name would cost the attribute a block of its own.
@@ -68,7 +68,7 @@ impl Label {
     }
 }
 
-/// Marks a file whose label the disk has refused. The lock outlasts the daemon, since the kernel keeps a backing file open.
+/// Marks a file as readable by a lock, if its label could not be written. The kernel keeps the lock after the daemon ends.
 fn lock_as_readable(file: &File) -> Result<()> {
     os::lock_range(file, RangeLock::Alone, 0, 1).map(drop)
 }

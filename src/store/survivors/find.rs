@@ -33,14 +33,14 @@ pub(in crate::store) struct Interrupted {
 #[derive(Default)]
 pub(in crate::store) struct Candidates {
     files: HashMap<u64, (File, Holders)>,
-    /// The deleted records that were held through lent descriptors.
+    /// The deleted records that clients still had open through lent descriptors.
     lent: Vec<Loan>,
-    /// The stop whose list was read whole.
+    /// The ID of the clean stop that wrote the list of open files, if all of that list could be used.
     pub(in crate::store) stop: Option<u128>,
 }
 
 impl Candidates {
-    /// Adds a file, unless the list has named it.
+    /// Adds a file, unless it is a candidate already.
     fn add(&mut self, file: File, holders: Holders) -> Result<()> {
         self.files.entry(os::stat(&file)?.ino).or_insert((file, holders));
         Ok(())
@@ -51,7 +51,7 @@ impl Survivors {
     /// Opens the listed files that are still open, or whose edit is unfinished. `stop` is the ID in the mark of the last stop.
     pub(in crate::store) fn listed_candidates(&self, stop: Option<u128>) -> Candidates {
         let list = self.read_open_list();
-        // A daemon that keeps no list may have run since, and given the published files other holders.
+        // A release that keeps no list may have run since the list was written, and opened its files through other inodes.
         let is_current = if list.stop.is_some() { list.stop == stop } else { self.run_state.follows_crash() };
         let mut found = Candidates { stop: list.stop, ..Candidates::default() };
         // Clients keep at least half of the daemon's descriptors.
@@ -71,7 +71,7 @@ impl Survivors {
                 let record = record_of(&file);
                 let is_edited = record.as_ref().is_some_and(|record| record.editing);
                 holders.has_unknown |= record.is_some() && !is_current;
-                // Readers get only half of the places, since they cannot fill the disk.
+                // Files that are only read get half of that limit, since they cannot fill the disk.
                 let has_room =
                     found.files.len() < if is_edited || os::is_written(&file) { most } else { most / 2 };
                 match (is_edited || os::is_open_elsewhere(&file), has_room) {
@@ -109,8 +109,8 @@ impl Survivors {
         found.add(file, holders)
     }
 
-    /// Takes note of the edits that a scan has met. A value that has outgrown the quota meanwhile is evicted at once, so that it
-    /// displaces no other key.
+    /// Adds the interrupted edits that a scan has found to the candidates, if they are still being written. A value that
+    /// has outgrown the quota meanwhile is evicted at once, so that it displaces no other key.
     pub(in crate::store) fn note_interrupted(
         &self,
         edits: Vec<Interrupted>,
@@ -159,7 +159,7 @@ impl Survivors {
         self.poll();
     }
 
-    /// Lists the loans of the last daemon. One that is also a survivor gets that node, so that its bytes count once.
+    /// Adds the last daemon's loans to the index. A lent record that is also a survivor shares its node, so it counts once.
     fn adopt_loans(&self, loans: Vec<Loan>) {
         let mut nodes = HashMap::new();
         for (id, survivor) in self.all() {

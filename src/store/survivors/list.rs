@@ -22,9 +22,9 @@ use crate::store::root::root_file::write_root_file;
 use crate::store::threads::chore::Chore;
 use crate::sync::Mutex;
 
-/// The time between two looks at the open files. A file is listed once two looks have seen it.
+/// The time between two polls of the mount's open files. A file is listed once two polls in a row have seen it.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// With very many open files, the pause after a look is this many times as long as the look.
+/// After a poll, the next one waits at least this many times the poll's duration. That matters with very many open files.
 const LOOK_REST: u32 = 20;
 
 /// The content of the file, which is JSON.
@@ -35,7 +35,7 @@ pub(super) struct OpenList {
     /// The ID of the stop that wrote the list.
     pub(super) stop: Option<u128>,
     pub(super) files: Vec<(Vec<u8>, Holders)>,
-    /// The deleted records that are held through lent descriptors: each one's short handle, and its tenant's name.
+    /// The deleted records that are still open through lent descriptors: each one's short handle and its tenant's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) lent: BTreeSet<(Vec<u8>, String)>,
 }
@@ -53,7 +53,7 @@ struct Open {
     holders: Holders,
 }
 
-/// The state of the looks.
+/// The state of the background polls that keep `open-files` up to date.
 pub(super) struct Listing {
     chore: Chore,
     last: Mutex<LastLook>,
@@ -66,10 +66,10 @@ tables!(Listing { last } except { at_end });
 #[derive(Default)]
 struct LastLook {
     seen: HashSet<NodeId>,
-    /// What the file holds, once this daemon has written or deleted it.
+    /// The content of `open-files`, once this daemon has written or deleted that file.
     written: Option<OpenList>,
     rests_until: Option<Instant>,
-    /// The store is being closed, so no look may follow.
+    /// The store is being closed, so no further poll may start.
     is_final: bool,
 }
 
@@ -108,7 +108,7 @@ impl Survivors {
         mount.open_files().into_iter().map(open).collect()
     }
 
-    /// Starts a look at the open files on a thread of its own, unless the last one is recent or there is nothing to do.
+    /// Starts a poll of the open files on its own thread, unless the last one is recent or there is nothing to do.
     pub(in crate::store) fn look_at_open_files_when_due(self: &Arc<Self>) {
         self.listing.chore.start_if_due(LOOK_INTERVAL, || {
             let last = self.listing.last.lock();
@@ -126,7 +126,7 @@ impl Survivors {
 
     /// Releases the survivors that were closed, and lists the files that stay open.
     pub(in crate::store) fn look_at_open_files(&self) {
-        // This is long only once after a large removal, so it must not lengthen the rest.
+        // This is slow only once, after a large removal, so it is not timed: it must not lengthen the pause between polls.
         self.records.probe_removed();
         let begin = Instant::now();
         self.poll();
@@ -148,14 +148,14 @@ impl Survivors {
         }
     }
 
-    /// Waits for the look that is under way, and releases the survivors that were closed.
+    /// Ends the polls: waits for the one that is under way, and releases the survivors that were closed.
     pub(in crate::store) fn end_looks(&self) {
         self.listing.last.lock().is_final = true;
         self.listing.chore.join();
         self.poll();
     }
 
-    /// Writes the list of a stop. Returns the values being edited that the next start finds through it.
+    /// Writes the list for the clean stop with this ID. Returns the edited values that the next start will find in it.
     pub(in crate::store) fn list_open_files_at(&self, stop: u128) -> HashSet<NodeId> {
         let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> =

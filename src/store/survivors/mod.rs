@@ -71,7 +71,7 @@ use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::sync::Mutex;
 
-/// Finds, counts and lists the files that outlive a daemon. It acts for their programs as the mount would.
+/// Finds, counts and lists the open files that outlive a daemon. It ends their edits and closes, as the mount would.
 pub(crate) struct Survivors {
     by_node: Mutex<HashMap<NodeId, Arc<adopted::Survivor>>>,
     mount: Mutex<Option<Arc<dyn descriptors::Descriptors>>>,

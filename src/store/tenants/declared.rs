@@ -1,6 +1,6 @@
 //! Applies the file of `--tenants`. Tenants and settings that the file leaves out stay as they are.
 //!
-//! A *misfit* is a declaration whose limits the store refuses because of what it holds. That tenant keeps its stored limits
+//! A *misfit* is a declaration whose limits do not fit the store's data or reserves. That tenant keeps its stored limits
 //! until the declared ones fit (`misfits.rs`), and the rest of the file is applied. Any other failure changes nothing.
 //!
 //! # The tenants file (docs/reference/capacity.md)
@@ -45,10 +45,10 @@ use crate::store::report::errors::About;
 use crate::store::{NodeId, Owner};
 use crate::sync::Mutex;
 
-/// What the file last declared of each tenant.
+/// The settings that the tenants file last declared for each tenant.
 pub(in crate::store) type Declared = Mutex<HashMap<Tenant, DeclaredSettings>>;
 
-/// All that a file can declare of a tenant.
+/// All the settings that the tenants file can declare for a tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TenantSettings {
     pub(crate) uid: u32,
@@ -89,7 +89,7 @@ impl TenantSettings {
         })
     }
 
-    /// The part of a declaration that these settings still follow. The limits count as a whole.
+    /// The part of a declaration that still matches these settings. The limits are kept only if all of them match.
     pub(crate) fn followed(self, declared: &DeclaredSettings) -> DeclaredSettings {
         let has_limits = self.limits.with(declared) == self.limits;
         DeclaredSettings {
@@ -123,7 +123,7 @@ pub(crate) fn check_for_empty_store(file: &TenantsFile, quota_bytes: u64) -> Res
     check_reserves(file, &changes, 0, quota_bytes)
 }
 
-/// What a declaration does to its tenant.
+/// One declaration of the tenants file, with the settings that it would change.
 struct Change<'a> {
     declared: &'a Declaration,
     /// The tenant's settings, if it exists.
@@ -191,12 +191,12 @@ impl Tenants {
         Ok(self.changes_for(file)?.iter().any(would_change))
     }
 
-    /// Creates and changes tenants as the file declares. `touched` hears of each tenant whose directory is created, changed or
-    /// removed again, and whether the file had to create it.
+    /// Creates and changes tenants as the file declares. `touched` is called for each tenant whose directory is created,
+    /// changed or removed again, with `true` if the tenant did not exist before.
     pub(crate) fn declare_tenants(&self, file: &TenantsFile, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
         let mut misfits = self.misfits.lock();
         let mut changes = self.changes_for(file)?;
-        // Each of the two passes counts for half of a tenant.
+        // Progress is counted in tenants, and each of the two passes counts as half of a tenant.
         let step = LongStep::begin(Phase::Declaring);
         let failed = |change: &Change<'_>, e: Error| {
             file.at_line(change.declared.line, e.context(format!("cannot set up tenant {}", change.tenant())))
@@ -207,7 +207,7 @@ impl Tenants {
             step.reach(begun as u64 / 2);
             self.set_up_directory(change, touched).map_err(|e| failed(change, e))
         });
-        // Limits come last, since what a lower one evicts cannot be put back.
+        // Set the limits last: a lower limit evicts keys, which cannot be undone if a later step fails.
         let applied = directories.and_then(|()| {
             changes.iter().zip(1..).try_for_each(|(change, n)| {
                 step.reach((begun as u64 + n) / 2);
@@ -234,7 +234,7 @@ impl Tenants {
             return self.make_tenant(name, mode, uid, gid);
         };
         let mut misfits = self.misfits.lock();
-        // A reload may have held that lock.
+        // Read the declaration again: a reload may have changed it while this thread waited for the lock.
         let declared = self.declared.lock().get(&tenant).copied().unwrap_or(declared);
         let wanted = TenantSettings { uid, gid, mode, ..TenantSettings::default() }.with(&declared);
         let node = self.make_tenant(name, wanted.mode, wanted.uid, wanted.gid)?;
@@ -250,7 +250,7 @@ impl Tenants {
         Ok(node)
     }
 
-    /// Remembers what the file declares, and goes on with the misfits of the last daemon. It applies nothing else.
+    /// Remembers the file's declarations without applying them. Only the misfits that the last daemon marked are retried.
     pub(crate) fn note_declared(&self, file: &TenantsFile) {
         let mut misfits = self.report_misfits(file);
         misfits.retain(|(tenant, declared)| self.is_marked_as_waiting(tenant, declared));
@@ -291,7 +291,7 @@ impl Tenants {
         self.declared.lock().get(tenant).map(|declared| stored.with(declared))
     }
 
-    /// Reserves that shrink come first, and make room for those that grow.
+    /// Pairs each declaration with the stored settings. Growing reserves come last, after shrinking ones have made room.
     fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<Change<'a>>> {
         let change = |declared: &'a Declaration| {
             let exists = self.tree.tenant_node(&declared.tenant).is_ok();
@@ -325,7 +325,7 @@ impl Tenants {
         self.set_directory(tenant, change.wanted(), touched)
     }
 
-    /// Sets all but the limits. It writes only what differs, so an unchanged file needs no space on the disk.
+    /// Sets all settings but the limits. It writes only what differs, so an unchanged file needs no space on the disk.
     fn set_directory(
         &self,
         tenant: &Tenant,
@@ -370,7 +370,7 @@ impl Tenants {
         }
     }
 
-    /// Sets the limits of a new tenant. If they do not fit, it gets those that need no reserve.
+    /// Sets the limits of a new tenant. If they do not fit, the tenant gets only those limits that need no reserve.
     pub(in crate::store) fn set_first_limits(&self, tenant: &Tenant, wanted: TenantLimits) -> Result<()> {
         match self.set_limits(tenant, wanted) {
             Err(e) if e.kind() == Kind::Invalid => self.set_limits(

@@ -1,7 +1,7 @@
 //! Applies a tenant's declared limits as soon as they fit.
 //!
-//! A daemon that replaces a crashed one must not apply the tenants file, which may be half edited. So a hash of
-//! the limits that wait is kept on the tenant's directory, and the new daemon goes on only with those.
+//! A daemon that replaces a crashed one must not apply the tenants file, which may be half edited. So a hash of a misfit's
+//! limits is kept on the tenant's directory, and the new daemon retries only declarations that match it.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
 }
 
 impl Tenants {
-    /// Returns whether a mount or a reload has left these limits waiting.
+    /// Returns whether a mount or a reload has marked exactly these declared limits as waiting until they fit.
     pub(in crate::store) fn is_marked_as_waiting(
         &self,
         tenant: &Tenant,
@@ -38,7 +38,7 @@ impl Tenants {
         mark.ok().flatten().is_some_and(|mark| mark == hash_of_limits(declared))
     }
 
-    /// Notes on the disk which limits wait, if any. After a failure, only a reload applies them after a crash.
+    /// Stores or removes the hash of the waiting limits. If that fails, then after a crash only a reload applies them.
     pub(in crate::store) fn mark_as_waiting(&self, tenant: &Tenant, declared: Option<&DeclaredSettings>) {
         let wanted = declared.map(|declared| hash_of_limits(declared).to_vec());
         let marked = self.tree.tenant_node(tenant).and_then(|top| {
@@ -52,9 +52,9 @@ impl Tenants {
         }
     }
 
-    /// Tries the declared limits again that did not fit.
+    /// Retries the declared limits that did not fit.
     pub(in crate::store) fn retry_misfits(&self) {
-        // A reload holds the lock, and brings declarations of its own.
+        // If the lock is taken, a reload is probably replacing the declarations, so skip this round.
         let Some(mut misfits) = self.misfits.try_lock() else { return };
         for _ in 0..misfits.len().min(TRIED_AT_ONCE) {
             let Some((tenant, declared)) = misfits.pop_front() else { return };
@@ -70,7 +70,7 @@ impl Tenants {
     }
 
     fn apply_if_fitting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> Result<()> {
-        // This check needs no lock that a removal may hold.
+        // Check first, since `change_tenant_limits` takes a lock that a removal may have.
         self.check_tenant_limits(tenant, self.tree.tenant_limits(tenant)?.with(declared))?;
         self.change_tenant_limits(tenant, |limits| *limits = limits.with(declared))
     }

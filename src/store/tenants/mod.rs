@@ -1,5 +1,5 @@
-//! `Tenants` makes and deletes tenants, and sets their limits. It owns what the tenants file declares, and the limits
-//! that wait for room.
+//! `Tenants` makes and deletes tenants, and sets their limits. It owns the declarations of the tenants file, including
+//! those whose limits do not fit yet.
 //!
 //! It may call `AttributeWriter`, `KeyTree`, `Removing`, and the lower rooms among its fields.
 

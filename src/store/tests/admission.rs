@@ -170,7 +170,7 @@ fn a_put_outlasts_an_earlier_one_that_fails() {
     let _never_published = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap();
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&pauses);
-    // The large put's time begins only after the small one's, which is running at its second pause.
+    // Stall the large put in its first pause until the small put has paused twice, so the small put's timeout starts first.
     let hold_first = move || {
         if counted.fetch_add(1, Ordering::SeqCst) == 0 {
             while counted.load(Ordering::SeqCst) < 3 {

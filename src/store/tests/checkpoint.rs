@@ -322,7 +322,7 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
     }
 }
 
-/// Such a checkpoint lacks keys that are still on the disk.
+/// A checkpoint written during a removal lacks keys that are still on the disk.
 #[test]
 fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
     let mut bench = rich();
@@ -349,7 +349,7 @@ fn a_hand_over_saves_the_order_before_its_stop() {
     assert_eq!(state(&bench), saved);
 }
 
-/// One after another, each directory would cost the waiting clients a read of the disk.
+/// Written one after another, each directory's times would cost the waiting clients a read of the disk.
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_stop_writes_the_times_of_several_directories_at_once() {

@@ -53,7 +53,7 @@ fn allocations_are_judged_by_all_that_is_written() {
     bench.sound();
 }
 
-/// At writeback, ext4 can add a block for a file's extents. A block beyond the end stands for it here.
+/// At writeback, ext4 can add a block for a file's extents. The test imitates that with a block beyond the end.
 #[test]
 fn a_block_that_the_filesystem_adds_does_not_cost_the_earlier_value() {
     let bench = of_size(1024);
@@ -64,7 +64,7 @@ fn a_block_that_the_filesystem_adds_does_not_cost_the_earlier_value() {
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
-/// During writeback, ext4 can report too few blocks. A hole that is filled again stands for that here.
+/// During writeback, ext4 can report too few blocks. The test imitates that with a hole that is filled again.
 #[test]
 fn blocks_that_a_sample_has_missed_do_not_cost_the_earlier_value() {
     let bench = of_size(1024);
@@ -118,7 +118,7 @@ fn what_is_open_without_a_name_counts_as_being_written() {
     deleted_values_count_until_their_close(&of_size(256));
 }
 
-/// A store that has lent also takes such a value for a loan. Its close must not wait for the next look at the loans.
+/// A store that has lent descriptors also tracks such a value as a loan. Its close must count before the next poll.
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);

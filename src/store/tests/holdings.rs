@@ -1,4 +1,4 @@
-//! Tests of who pays when open files take too much room.
+//! Tests of which tenant's writes are refused when open files take too much room.
 
 use super::room::{KIB, VALUE, of_size};
 use super::*;

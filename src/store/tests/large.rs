@@ -1,5 +1,5 @@
-//! Tests that no hold of the index's lock does work in proportion to the store. Work is counted as accesses to the entries
-//! of tables, not as time.
+//! Tests that no critical section of the index's lock does work in proportion to the store. Work is counted as accesses to
+//! the entries of tables, not as time.
 //!
 //! The keys exist only in the index, since that many records would take too long to write.
 
@@ -15,7 +15,7 @@ use crate::store::index::{Directory, Index};
 
 /// Above 57,344, where a hash table doubles.
 const KEYS: usize = 60_000;
-/// A hold that accesses each key once exceeds this. The longest batches take about half as much.
+/// The most accesses allowed in one critical section. Visiting each key exceeds it; the longest batches need about half.
 const MOST_ACCESSES: u64 = KEYS as u64 / 3;
 
 struct Large {
@@ -37,7 +37,7 @@ impl Large {
     /// A store whose tenant `large` has [`KEYS`] keys in its directory, or in its directory of pathless keys.
     fn new(are_pathless: bool) -> Large {
         let bench = Bench::in_memory(StoreSettings::default());
-        // It would evict keys that have no records.
+        // The keeper would evict these keys, which have no records.
         bench.lifecycle().stop_keeper();
         drop(bench.keeper().keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();

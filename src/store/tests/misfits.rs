@@ -1,4 +1,4 @@
-//! Declared limits that do not fit apply as soon as they do.
+//! Tests that declared limits which do not fit are applied as soon as they do.
 
 use super::room::{KIB, VALUE, of_size};
 use super::*;

@@ -98,7 +98,7 @@ fn a_value_and_a_directory_of_one_name() {
     assert!(records(&bench.root()).is_empty());
 }
 
-/// A directory rename copies some records under their keys' locks, and such a copy would miss the change.
+/// A directory rename copies some records under their keys' locks, and such a copy would miss an unlocked change.
 #[test]
 fn a_key_is_locked_while_its_attributes_change() {
     let bench = Bench::new(StoreSettings::default());

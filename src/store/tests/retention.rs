@@ -91,7 +91,7 @@ fn retentions_survive_every_kind_of_restart() {
         bench.attributes().set_retention(put(&bench, name, &VALUE).unwrap(), seconds).unwrap();
     }
     bench.set_pinned(id_of(&bench, b"u"), false).unwrap();
-    // A release that knows no retentions writes a checkpoint alone.
+    // Without the file `retentions`, this imitates an older release, which writes only the checkpoint.
     for (is_clean, has_file) in [(true, true), (false, false), (true, false), (true, true)] {
         if is_clean {
             bench.close().unwrap();

@@ -236,7 +236,7 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
     });
 }
 
-/// Time stands still in a schedule, so a put that is not woken never ends.
+/// Time stands still under the test scheduler, so a put that is not woken never times out.
 #[test]
 fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
     let bench = quiet(3);

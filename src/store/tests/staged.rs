@@ -16,7 +16,7 @@ fn only_a_refusal_of_space_is_remembered_and_it_loses_no_data() {
     }
 }
 
-/// Only the close can tell the writer of the error.
+/// A deferred publication could not report its error, since only the close can return it to the writer.
 #[test]
 fn a_publication_that_must_fail_is_not_deferred() {
     let bench = Bench::new(StoreSettings::default());

@@ -1,4 +1,4 @@
-//! Each chore of the keeper stops when its turn is over, and goes on in the next round with the settings of then.
+//! Each chore of the keeper stops when its turn is over, and continues in the next round with the current settings.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A name in a directory.
+//! [`EntryName`]: a directory and a name in it.
 
 use crate::store::index::NodeId;
 

@@ -22,7 +22,7 @@ impl KeyTree {
         self.index.lock().expected_place(id)
     }
 
-    /// Notes that a client lists a directory. Returns whether one has done so before.
+    /// Notes that a client lists a directory. Returns whether the directory has been listed before.
     pub(crate) fn note_listed(&self, dir: NodeId) -> bool {
         self.index.lock().dir_mut(dir).is_ok_and(|dir| std::mem::replace(&mut dir.was_listed, true))
     }

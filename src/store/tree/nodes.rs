@@ -1,4 +1,4 @@
-//! Tells about the nodes of the index, and counts the references to them.
+//! Queries about the nodes of the index, their reference counts, and the check of the index's consistency.
 
 use super::KeyTree;
 use crate::config::limits;
@@ -310,7 +310,7 @@ impl KeyTree {
         let step = LongStep::begin(Phase::Checking);
         loop {
             let mut index = self.index.lock();
-            // The audit changes nothing that a check could find.
+            // Bypass the guard's `DerefMut`, which marks the index as changed: the audit alters nothing checked.
             let (slots, sums) =
                 index.index.as_deref_mut().expect("it is held").nodes.audit(limits::VISITED_AT_ONCE);
             slots.for_each(|slot| index.check_node(slot, &mut found));
@@ -332,7 +332,6 @@ impl KeyTree {
         index.changed = false;
     }
 
-    /// How many keys the store has.
     pub(crate) fn key_count(&self) -> u64 {
         self.index.lock().usage.keys
     }

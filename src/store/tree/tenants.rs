@@ -8,7 +8,7 @@ use crate::store::index::NodeId;
 use crate::store::records::tenant_limits::TenantLimits;
 
 impl KeyTree {
-    /// The number under which programs know an epoch of a tenant.
+    /// The epoch number that programs see for a tenant. It includes the ledger's baseline, unlike the number on the disk.
     pub(crate) fn shown_epoch(&self, home: &TenantEpoch) -> Epoch {
         self.root.storage.shown_epoch(&home.tenant, home.epoch)
     }

@@ -3,8 +3,8 @@
 //!
 //! The watch counts all the space of a staged value. Of a value that is edited in place it counts only the growth
 //! that is not in usage yet, or all the space once the key is gone. It discards any value that is too large ever
-//! to fit. While room is short it also discards values of the tenants that pay for that (`metering/holdings.rs`), first
-//! those that grew last, and of these the one that grew most, so earlier data stays and later data is refused.
+//! to fit. While room is short, it also discards values of the tenants that `metering/holdings.rs` blames. It starts with
+//! the most recent growth, and the largest among equals, so earlier data stays and later data is refused.
 //!
 //! A discarded value is truncated, after its eviction if it is published. But a later write would leave zeros where
 //! its data was. So a value that a descriptor can read keeps its content until the room is needed, and is truncated
@@ -68,7 +68,7 @@ impl WriteWatch {
         start_thread("fencefs-watch", run)
     }
 
-    /// Has the write watch call `cut_off` for each discarded value, at every sample.
+    /// Registers `cut_off`, which stops the mount's descriptors of a discarded value. The watch calls it at every sample.
     pub(crate) fn on_discarded(&self, cut_off: CutOff) {
         self.writes.set_cut_off(cut_off);
     }
@@ -79,7 +79,7 @@ impl WriteWatch {
         let round = self.writes.round.lock();
         let quota = self.quotas.quota_bytes();
         let mut samples = self.meter.samples();
-        // The disk is measured after the values, so that none is judged by a shortage from before its creation.
+        // Measure the disk after listing the values, so that no value is discarded for a shortage from before its creation.
         let space = self.disk.recent_space();
         let is_full = space.is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES);
         let watched = samples.len();
@@ -121,7 +121,7 @@ impl WriteWatch {
 
     /// Takes the values that must give up their room out of `samples`, and marks them as failed.
     fn take_refused(&self, samples: &mut Vec<WriteSample>, holdings: &mut Holdings) -> Vec<WriteSample> {
-        // Failed values go first, and before anybody has to pay.
+        // Values that have already failed give up their room first, before any healthy value is discarded.
         let is_crowded = holdings.open_bytes() > self.quotas.quota_bytes() / 2 || holdings.has_payer();
         let mut refused: Vec<_> = samples.extract_if(.., |s| is_crowded && s.state.is_doomed()).collect();
         refused.iter().for_each(|sample| holdings.discard(sample.growth.tenant, sample.bytes));
@@ -138,8 +138,8 @@ impl WriteWatch {
         refused
     }
 
-    /// Carries out the verdict on a sample, and returns whether the file must be truncated. So must the file of a value that has
-    /// failed earlier, and that of a survivor which nobody can read.
+    /// Gets the verdict on a sample, and returns whether the file must be truncated. That is also true for a value that has
+    /// failed earlier, and for a survivor that no descriptor can read.
     fn must_discard(&self, sample: &WriteSample, is_disk_full: bool) -> bool {
         let WriteSample { state, size_bytes, growth, .. } = sample;
         let risk = DiskRisk {
@@ -171,7 +171,7 @@ impl WriteWatch {
     /// Adds the growth of values that are edited in place to usage once they stop growing, even if they stay open
     /// for days, as a database does. A value that is still growing is not added: a writer that never stops would
     /// otherwise cause every other key to be evicted. Nor are the values of a tenant whose edits exceed its quota, since
-    /// eviction cannot take them: their growth stays with its open files. What a value has lost is always subtracted.
+    /// eviction cannot take them: their growth keeps counting as open files. A value that has shrunk is always recounted.
     fn count_idle_edits(&self, samples: &[WriteSample]) {
         let now = Instant::now();
         let edits = samples.iter().filter(|sample| sample.growth.is_edited);
@@ -215,11 +215,11 @@ impl WriteWatch {
         let may_truncate = move || {
             watch.upgrade().is_some_and(|watch| {
                 (!is_edited || watch.capacity.evict_edited(node))
-                    // Both are always called, since each begins to stop its own descriptors.
+                    // `&` does not short-circuit: each call begins to stop its own descriptors, so both must run.
                     && watch.survivors.cut_off(node, is_room_needed) & watch.writes.cut_off(node, &lost, is_room_needed)
             })
         };
-        // A value that was kept at the last sample needs no thread, unless it is to be truncated now.
+        // If the last sample left the value's content in place, use a thread only if its room is needed now.
         state.empty(file, in_background && (is_room_needed || !state.is_kept()), may_truncate);
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum PublishProgress {
     Discarded,
 }
 
-/// The call that has given a staged value its name. Only after a create may that be a temporary name.
+/// The call that gave a staged value its name. Only a name given by a create may be a temporary name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NamedBy {
     Create,
@@ -68,7 +68,7 @@ pub struct Staged {
     pub(super) room: Option<HeldRoom>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
-    /// The value's creation has changed its directory's times, and no call waits for its publication.
+    /// The publication is deferred: no call waits for it, and the create has already updated the directory's times.
     pub(crate) is_late: bool,
     pub(super) named_by: NamedBy,
     /// The value was published while its writer had it open, so [`ValueWriter::end_writing`] has an edit to end.
@@ -199,12 +199,12 @@ impl Staged {
         self.inheritance = Inheritance::Always;
     }
 
-    /// Notes that `client` renames the value. It then replaces the key of its new name, and inherits nothing from it.
+    /// Notes that `client` renames the value. It then replaces any value at the new name, and inherits nothing from it.
     pub(crate) fn note_renamed(&mut self, client: Option<Opener>) {
         (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamedBy::Rename);
     }
 
-    /// Releases the room that was held for the value, if any.
+    /// Releases the room that was reserved for the value, if any.
     pub(super) fn release_room(&mut self) {
         if let Some(room) = self.room.take() {
             self.writer.quotas.release(room);
@@ -242,7 +242,7 @@ impl Staged {
     /// Truncates the file of a value that has failed for lack of room, unless a descriptor can still read it.
     /// The write watch or the last close would do so too, but too late for the writer's next put.
     pub(crate) fn free_lost_room(&mut self) {
-        // A writer that repeats its failed write must not have a full btrfs synced each time.
+        // Truncate only once: on a full btrfs it costs a sync, and a writer may repeat its failed write many times.
         if self.has_freed_room && os::stat(&*self.file).is_ok_and(|attr| attr.blocks == 0) {
             return;
         }
@@ -298,7 +298,7 @@ impl ValueWriter {
         self.stage_in(parent, name, kind, owner, || None)
     }
 
-    /// [`ValueWriter::stage`] for a temporary file, which may get a file that was made ahead.
+    /// Like [`ValueWriter::stage`], for a temporary file. It may use a file that was created in advance.
     pub(crate) fn stage_temporary(
         self: &Arc<Self>,
         parent: NodeId,
@@ -310,7 +310,7 @@ impl ValueWriter {
         self.stage_in(parent, name, RecordKind::File, owner, ready)
     }
 
-    /// Makes a file ahead for the next temporary file, while a client copies its value.
+    /// Creates the file for the next temporary file in advance, while a client is still writing its current value.
     pub(crate) fn prepare_next_temporary(&self) {
         if self.disk.has_ample_room() {
             self.disk.make_ready_file();
@@ -462,7 +462,7 @@ impl ValueWriter {
         let name = format!("probe.{}", self.disk.next_serial());
         let create = || self.disk.spare().retry(|| self.disk.staging().create_file(&name, 0o600));
         let file = match create() {
-            // A mount asks for this file before its keeper runs.
+            // The mount calls this before the keeper is started, so run the keeper's eviction here.
             Err(e) if e.is_full_disk() => {
                 self.evicting.keep();
                 create()?

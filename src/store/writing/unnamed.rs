@@ -18,7 +18,7 @@ impl ValueWriter {
         self.stage_temporary(dir, b"", owner).inspect(|staged| self.unname(staged))
     }
 
-    /// Gives an unnamed value the place of its publication. The eviction order counts that as a use by `client`.
+    /// Gives an unnamed value the directory and name to be published under. The eviction order counts a use by `client`.
     pub(crate) fn name(
         &self,
         staged: &mut Staged,
@@ -31,7 +31,7 @@ impl ValueWriter {
         Ok(())
     }
 
-    /// Waits for the disk in place of the link of an unnamed value: reads its shard, and evicts for it.
+    /// Does the slow part of linking an unnamed value ahead of the link: reads its shard, and evicts to make room for it.
     pub(crate) fn prepare_to_link(&self, staged: &mut Staged, dir: NodeId, name: &[u8]) -> Result<()> {
         let tenant_epoch = &Arc::clone(&staged.tenant_epoch);
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
@@ -44,7 +44,7 @@ impl ValueWriter {
         let has_reserve = index.tenant_of(dir)?.guaranteed_bytes() > 0;
         drop(index);
         self.records.read_target(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
-        // The room is not kept, since an earlier link may need it. Others may take it too, so no reserve pays for it.
+        // The room is released again, since an earlier link may need it. Anyone may take it, so spare the reserve.
         if !has_reserve {
             self.hold_room(staged, &os::stat(&*staged.file)?)?;
             staged.release_room();

@@ -80,7 +80,7 @@ impl World<'_> {
                 let id = node(&store, path)?;
                 let is_unevictable = store.stand_in_state().is_unevictable(id);
                 let dropped = match listed {
-                    // The change back leaves such a value, so the unlink that has waited for the store must find it.
+                    // The change back keeps an unevictable value, so the unlink that has waited for the store must find it.
                     Ok(()) if is_unevictable => {
                         store.stand_in_state().change_back(None, &Default::default()).and_then(|()| {
                             assert!(
@@ -96,7 +96,7 @@ impl World<'_> {
                 };
                 // A failure would end a real start, but this store goes on.
                 drop(std::fs::remove_file(store.path().join(crate::format::layout::SUPERSEDED)));
-                // The sync and the list's deletion come after the value's.
+                // If the value is gone, the operation has succeeded: only the later sync or the list's deletion has failed.
                 if node(&store, path).is_err() { Ok(()) } else { dropped }
             }
             Op::MakeDir(path) => store.make_dir(parent(path)?, path.name(), owner()).map(drop),
@@ -268,7 +268,7 @@ impl World<'_> {
         }
     }
 
-    /// Fails as a direct change of the limits would, and with a kind that no step allows if they do fit.
+    /// Retries the waiting limits. If they stay unapplied, returns why they do not fit, or `Corrupt` if they do fit.
     fn retry_limits(&mut self) -> Result<()> {
         let Some(wanted) = self.waiting_limits else { return Ok(()) };
         self.store().tenants().retry_misfits();

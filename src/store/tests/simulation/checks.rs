@@ -87,9 +87,9 @@ pub(super) struct Outcome<'a> {
     pub(super) next_victim: Vec<Path>,
     /// The staged values that the step's removal covers.
     pub(super) staged: Vec<NodeId>,
-    /// The bytes of the held keys before the step. The step may evict a lent key, which frees nothing on the disk.
+    /// The bytes of the keys kept open before the step. The step may evict a lent key, which frees nothing on the disk.
     pub(super) held_bytes: u64,
-    /// Before the step, the store had deleted records to ask about. They keep their tenant until the keeper's next round.
+    /// Before the step, deleted records were tracked as loans. They keep their tenant until the keeper's next round.
     pub(super) had_loans: bool,
     /// Before the step, the bytes on the disk of each tenant whose count was in doubt.
     pub(super) doubted_bytes: BTreeMap<&'static str, u64>,

@@ -1,5 +1,5 @@
-//! Checks that a tenant pays for nobody else: one within its reserve loses no value and no put, and a put evicts about
-//! what it needs.
+//! Checks that tenants are isolated: a tenant within its reserve loses no value and has no put refused, and a put evicts
+//! about as much as it needs.
 
 use super::Verdict;
 use super::checks::{Outcome, require};

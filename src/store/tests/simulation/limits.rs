@@ -134,13 +134,13 @@ impl World<'_> {
         self.check_shares(outcome, seen)
     }
 
-    /// The held keys whose eviction is forbidden, or would free nothing of the binding limit.
+    /// The keys that are kept open and whose eviction is forbidden, or would free nothing of the binding limit.
     pub(super) fn held_keys(&self) -> impl Iterator<Item = HeldFile> {
         let is_of_disk = !matches!(self.binding, Binding::Quota | Binding::MaxKeys);
         self.held_files().into_iter().filter(move |it| !it.is_deleted && (it.edits || is_of_disk))
     }
 
-    /// How many of these keys of a tenant are certainly not held.
+    /// How many of these keys of a tenant are certainly not kept open.
     fn beyond_held<'p>(&self, name: &str, keys: impl Iterator<Item = &'p Path>) -> usize {
         keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
     }
@@ -273,8 +273,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The keys that the policy may choose for a put under `--max-keys`: its next victim, and the young values, which can
-    /// come of age at any moment.
+    /// The keys that the policy may choose for a put under `--max-keys`: its next victim, and the just-closed values, whose
+    /// protection can end at any moment.
     pub(super) fn next_victim(&self, op: &Op) -> Vec<Path> {
         if self.binding != Binding::MaxKeys || !matches!(op, Op::Put { .. }) {
             return Vec::new();

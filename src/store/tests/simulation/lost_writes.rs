@@ -1,5 +1,5 @@
-//! Syncs that fail. After one of the filesystem, the disk has lost what was not synced. After one of a file, only that
-//! value is lost.
+//! Syncs that fail. After a failed sync of the filesystem, the disk has lost all that was not synced. After a failed sync
+//! of one file, only that value is lost.
 
 use std::os::unix::fs::FileExt;
 
@@ -61,7 +61,7 @@ impl World<'_> {
         }
     }
 
-    /// Has the sync of one value fail.
+    /// Makes the sync of one value fail.
     pub(super) fn fail_file(&self, path: &Path) {
         let id = node(self.store(), path).unwrap();
         let file = self.store().attribute_file(id).unwrap().unwrap();
@@ -88,7 +88,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// What follows a failed sync. A clean stop must fail, since it would vouch for every value.
+    /// Performs the action `then` after a failed sync. A clean stop must fail, since it would declare every value intact.
     pub(super) fn go_on_after_failure(&mut self, then: AfterFailure) {
         assert_eq!(self.store().status().state, "disk_failed");
         if then == AfterFailure::Stop {

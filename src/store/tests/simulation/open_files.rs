@@ -19,7 +19,7 @@ use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
 
-/// The most files that are held at once. The oldest is closed first.
+/// The most files that are kept open at once. The oldest is closed first.
 const MOST_HELD: usize = 24;
 
 /// A published value that a program keeps open.
@@ -52,7 +52,7 @@ pub(super) struct HeldFile {
     pub(super) edits: bool,
 }
 
-/// What the mount would know.
+/// The state that a real mount would keep about open files.
 #[derive(Default)]
 struct Mount {
     /// The staged values whose descriptors can read, until they are revoked.
@@ -60,7 +60,7 @@ struct Mount {
     /// The nodes whose names a removal has had the kernel forget.
     forgotten: HashSet<NodeId>,
     open: HashMap<NodeId, Weak<File>>,
-    /// How many daemons the connection has had.
+    /// How many daemons have served the FUSE connection.
     daemons: u64,
     /// The inodes of earlier daemons that no longer work.
     revoked: Vec<Holder>,
@@ -140,7 +140,7 @@ impl OpenFiles {
         self.mount.lock().readable.contains(&writer.staged.node()) && !writer.has_failed_sync
     }
 
-    /// Keeps one readable writer's file in staging, as a daemon that dies does, and closes the held files.
+    /// Keeps one readable writer's file in staging, as a daemon that dies does, and closes the files kept open.
     pub(super) fn outlive<'a>(&mut self, mut writers: impl Iterator<Item = &'a Writer>, disk: &Disk) {
         self.let_go_of_all();
         let Some(writer) = writers.find(|writer| self.can_read(writer)) else { return };
@@ -155,7 +155,7 @@ impl OpenFiles {
         }
     }
 
-    /// Keeps the descriptors of the held files and of the readable writers. The store hears of no close.
+    /// Keeps the descriptors of the open files and of the readable writers, without telling the store of a close.
     pub(super) fn turn_into_survivors<'a>(&mut self, writers: impl Iterator<Item = &'a Writer>) {
         let survivor = |id, file: &Arc<File>, tenant, edits, staged| {
             let holder = self.mount.lock().holder(id);
@@ -210,7 +210,7 @@ pub(super) fn is_intact(file: &File, data: Data) -> bool {
 }
 
 impl World<'_> {
-    /// Each file that is held or lent, once, as the filesystem reports it.
+    /// Each file that is kept open or lent, once, as the filesystem reports it.
     pub(super) fn held_files(&self) -> Vec<HeldFile> {
         let held = self.open_files.held.iter().map(|it| (&it.file, it.tenant, it.edits));
         let survivors = self.open_files.survivors.iter().map(|it| (&it.file, it.tenant, it.edits));

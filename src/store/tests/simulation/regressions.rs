@@ -197,7 +197,7 @@ fn an_evicted_value_does_not_come_back_after_its_directory_has_lost_its_name() {
     }
 }
 
-/// The copy of the attached source evicted the target, and the rename then succeeded.
+/// The bug: migrating the attached source evicted the target, and the rename then succeeded.
 #[test]
 fn a_rename_that_must_not_replace_its_target_does_not_evict_it() {
     let a = |name: &str| Path::top("a").join(name);
@@ -217,7 +217,7 @@ fn a_rename_that_must_not_replace_its_target_does_not_evict_it() {
     passes("ext4", 2_299_044_327_386, steps);
 }
 
-/// The new mode was accepted, and the records then grew past the quota as they got their longer keys.
+/// The bug: `--evict never` was accepted, and the records then grew past the quota as they got their longer keys.
 #[test]
 fn a_switch_to_never_evict_counts_the_keys_that_a_directory_rename_will_lengthen() {
     let a = |name: &str| Path::top("a").join(name);
@@ -236,7 +236,7 @@ fn a_switch_to_never_evict_counts_the_keys_that_a_directory_rename_will_lengthen
     passes("ext4", 2_799_052_231_778, steps);
 }
 
-/// The evicted values came back at the next start, beyond the quota of a tenant that could no longer evict them.
+/// The bug: evicted values came back at the next start, beyond the quota of a tenant that could no longer evict them.
 #[test]
 fn a_switch_to_never_evict_deletes_the_evicted_values_that_an_error_left_in_buckets() {
     let a = |name: &str| Path::top("a").join(name);

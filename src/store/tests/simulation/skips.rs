@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// A check must run at least once for this many excuses.
+/// A check may be skipped (*excused*) at most this many times for each time that it runs.
 const EXCUSES_FOR_A_RUN: u64 = 9;
-/// So many excuses in a row can be chance, since one history repeats its case.
+/// This many skips are always allowed, since a single history can repeat the same case many times.
 const EXCUSES_BY_CHANCE: u64 = 50;
 
 /// A group of seeds, which is one test.

@@ -107,7 +107,7 @@ pub(super) enum Op {
         path: Path,
         data: Data,
     },
-    /// The same with O_TMPFILE. Its close fails unless it has been named.
+    /// Like [`Op::Open`], with O_TMPFILE. Its close fails unless it has been named.
     OpenUnnamed {
         writer: usize,
         dir: Path,
@@ -129,7 +129,7 @@ pub(super) enum Op {
         path: Path,
         edits: bool,
     },
-    /// Closes the file that has been held for longest.
+    /// Closes the file that has been kept open for longest.
     LetGo,
     /// Each staged file that is open from before the last start grows by this many bytes.
     GrowSurvivors(usize),
@@ -177,7 +177,7 @@ pub(super) enum Op {
     FailSync(AfterFailure),
 }
 
-/// What comes first after a failed sync.
+/// The first action after a failed sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterFailure {
     Recovery,

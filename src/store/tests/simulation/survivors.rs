@@ -27,7 +27,7 @@ pub(super) struct Survivor {
     pub(super) tenant: &'static str,
     pub(super) holder: Holder,
     pub(super) edits: bool,
-    /// What a staged file began with.
+    /// The data that was first written, if the file is a staged one.
     pub(super) staged: Option<Data>,
     /// No error can have kept a daemon from finding the file, and its tenant has existed all along.
     pub(super) must_count: bool,

@@ -238,7 +238,7 @@ impl<'a> World<'a> {
         let held_bytes = self.held_keys().map(|it| it.bytes).sum();
         let had_loans = self.has_loans();
         let doubted_bytes = self.doubted_bytes();
-        // No file outlives such a store. Its close is no part of the stop, so it must not meet the stop's fault.
+        // Without file handles no open file survives a restart. Close the files now, so that the stop's fault misses them.
         if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
             self.open_files.let_go_of_all();
         }
@@ -255,7 +255,7 @@ impl<'a> World<'a> {
             self.open_files.outlive(self.writers.iter().flatten(), self.disk);
             self.writers.fill_with(|| None);
         }
-        // The close of a held edit may have evicted its key.
+        // The close of an edit that was kept open may have evicted its key.
         let evictions = self.evictions().since(&evictions_before);
         if restarts {
             self.store = None;
@@ -328,7 +328,7 @@ impl<'a> World<'a> {
                 writer if writer.tenant == path.tenant => after.apply(op)?,
                 _ => after.apply(op).map(|_| Answer::Refused(Kind::CrossTenant))?,
             },
-            // An edit that is open defers what these do to a record.
+            // Skip these while an edit is open, since their effect on the record is then delayed.
             Op::Edit { path, .. }
             | Op::Truncate { path, .. }
             | Op::Age(path)
