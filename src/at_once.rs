@@ -8,14 +8,14 @@ use std::cell::RefCell;
 use crate::error::{Error, Kind, Result};
 use crate::sync::turn;
 
-/// The FUSE library names its event loops so.
+/// The prefix of the names that the FUSE library, fuser, gives its event loop threads.
 pub(crate) const EVENT_LOOPS: &str = "fuser-";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Limit {
-    /// Nothing that reads the disk or waits for a lock.
+    /// Forbids all work that reads the disk or waits for a lock.
     InMemory,
-    /// Single changes of metadata, which the kernel writes back later. No eviction, sync or copy.
+    /// Allows single changes of metadata, which the kernel writes back later. Forbids evictions, syncs and copies.
     Brief,
 }
 
@@ -38,12 +38,12 @@ fn is_under(limit: Limit) -> bool {
     LIMITS.with_borrow(|limits| limits.contains(&(turn(), limit)))
 }
 
-/// Runs something from memory, or not at all.
+/// Runs `run`, which fails with [`Kind::WouldWait`] if it would have to read the disk or wait for a lock.
 pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     under(Limit::InMemory, run)
 }
 
-/// Runs a change unless it needs blocking work.
+/// Runs a change of metadata, which fails with [`Kind::WouldWait`] if it would need an eviction, a sync or a copy.
 pub(crate) fn briefly<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     under(Limit::Brief, run)
 }

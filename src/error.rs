@@ -1,7 +1,7 @@
 //! The one error type, and the one table from its kind to an errno, a code word and an exit status.
 //!
-//! Inside the crate errors are typed; the errno exists only at the edge ([`Error::errno`]). "Absent" is not an
-//! error: look-ups return `Option`. Messages are sentences: what was being done, to what, what to do about it.
+//! Inside the crate errors are typed; the errno exists only at the edge ([`Error::errno`]). "Absent" is not an error:
+//! look-ups return `Option`. A message says what was being done, to which object, and what the user can do about it.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -19,27 +19,27 @@ pub enum Kind {
     Exists,
     /// The directory holds entries.
     NotEmpty,
-    /// A directory stands where a value was meant.
+    /// The name is a directory, but the operation needs a value.
     IsDirectory,
-    /// A value stands where a directory was meant.
+    /// The name is a value, but the operation needs a directory.
     NotDirectory,
     /// Malformed input: a bad tenant name, option, command or offset.
     Invalid,
-    /// The key or a component of it is longer than the store carries.
+    /// The key, or a component of its path, is longer than the store allows.
     NameTooLong,
-    /// The store's quota cannot make room.
+    /// The store is at its quota, and eviction cannot free enough space.
     NoSpace,
-    /// The tenant's quota cannot make room.
+    /// The tenant is at its quota, and eviction cannot free enough space.
     TenantQuota,
-    /// The attributes of one key have no room left, whatever the disk has.
+    /// The key's extended attributes have reached their size limit, however much space the disk has.
     AttributesFull,
-    /// The scope is still being removed. Nothing has happened: the same may be tried again.
+    /// A removal of the scope is still in progress. Nothing has changed, so the request may be repeated.
     Busy,
-    /// It would have to wait where nobody may (`at_once`). Nothing has happened.
+    /// The operation would have to block on a thread that must not block (`at_once`). Nothing has changed.
     WouldWait,
     /// What the request refers to is no longer valid, such as a write that was admitted before a removal.
     Stale,
-    /// A rename that leaves its tenant, or a directory with entries.
+    /// A rename that the mount cannot carry out (EXDEV), such as one into another tenant.
     CrossTenant,
     /// An operation that the filesystem does not offer on this object.
     NotPermitted,
@@ -47,9 +47,9 @@ pub enum Kind {
     AccessDenied,
     /// The backing filesystem, kernel or build cannot do this.
     Unsupported,
-    /// A record, format file or ledger that does not hold what it must.
+    /// A record, a format file or the ledger has invalid content.
     Corrupt,
-    /// Somebody holds it: another daemon the store, a writer the key.
+    /// Another process is using the store, the ledger's file or the key.
     Locked,
     /// The extended attribute does not exist.
     NoAttribute,
@@ -57,19 +57,19 @@ pub enum Kind {
     Range,
     /// More symbolic links or handles than allowed.
     TooMany,
-    /// Not every path of a tenant is proven to be that tenant's: nothing of it is removed.
+    /// A file in a tenant's directory is not proven to belong to that tenant, so the removal deletes nothing.
     UnprovenOwnership,
     /// A removal of everything would leave values that cannot be cleared.
     UnsupportedCleanup,
     /// There is no such tenant.
     UnknownTenant,
-    /// The generation is older than the one that counts.
+    /// The generation is lower than one that the store has already acknowledged for the scope.
     StaleGeneration,
     /// The daemon did not answer in time.
     NoAnswer,
-    /// The coordinator does not answer: what was asked of it may have happened.
+    /// The coordinator does not answer, so it is unknown whether it has carried out the request.
     Unreachable,
-    /// The coordinator refuses, or holds what it must not: the errno that says so. The disk of the store has no part in it.
+    /// The coordinator has refused, or holds invalid data; with the errno to report. The store's disk is not at fault.
     Coordinator(i32),
     /// The disk failed: the operating system's errno.
     Io(i32),
@@ -116,12 +116,12 @@ impl Error {
         Error::new(Kind::Stale, "the key was changed at the same moment").repeatable()
     }
 
-    /// The same error, of a request that is worth repeating.
+    /// Marks this error as one after which the request can be repeated as it is.
     pub(crate) fn repeatable(self) -> Self {
         Error { remedy: Remedy::Repeat, ..self }
     }
 
-    /// The same error, as a refusal or a failure of a fleet's coordinator.
+    /// Marks this error as a refusal or a failure of a fleet's coordinator.
     pub(crate) fn of_coordinator(self) -> Self {
         Error { is_of_coordinator: true, ..self }
     }
@@ -151,7 +151,7 @@ impl Error {
         }
     }
 
-    /// The same error, said of something, where it does not name that itself.
+    /// Prefixes the message with `what`, the object concerned, unless the message already contains that text.
     #[must_use]
     pub fn context(self, what: impl fmt::Display) -> Self {
         let what = what.to_string();
@@ -161,7 +161,7 @@ impl Error {
         Error { context: format!("{what}: {}", self.context).into(), ..self }
     }
 
-    /// What the operating system said, without the context, which may name a key.
+    /// The operating system's message, without the context, which may name a key.
     pub(crate) fn os_message(&self) -> Option<String> {
         self.source.as_ref().map(io::Error::to_string)
     }
@@ -200,7 +200,7 @@ impl Error {
         }
     }
 
-    /// Whether a disk, or the daemon's quota on it, has no room left for what was being done.
+    /// Whether the operation failed because a disk, or a quota on that disk, is full.
     pub fn is_full_disk(&self) -> bool {
         matches!(self.kind, Kind::NoSpace | Kind::Io(libc::EDQUOT))
     }
@@ -210,7 +210,7 @@ impl Error {
         self.kind == Kind::Io(libc::EDQUOT)
     }
 
-    /// Whether the disk failed, or is full, and not what was asked of it.
+    /// Whether the cause is a failed or full disk, rather than the request itself.
     pub fn is_of_disk(&self) -> bool {
         match self.kind {
             Kind::Corrupt => true,
@@ -220,7 +220,7 @@ impl Error {
         }
     }
 
-    /// The exit status of a command that it ends.
+    /// The exit status of a command that fails with this error.
     pub fn exit_status(&self) -> u8 {
         match self.kind {
             Kind::NoAnswer => 3,
@@ -233,7 +233,7 @@ impl Error {
         errno_name(self.errno())
     }
 
-    /// The code word in control replies: the errno's name, or one that says more.
+    /// The code word in control replies: the errno's name, or a more specific word for some kinds.
     pub fn code(&self) -> &'static str {
         match self.kind {
             Kind::UnprovenOwnership => "UNSUPPORTED_TENANT_LOCAL_CLEANUP",
@@ -245,12 +245,11 @@ impl Error {
     }
 }
 
-/// An error of [`Kind::Invalid`].
 pub(crate) fn invalid(sentence: impl Into<Cow<'static, str>>) -> Error {
     Error::new(Kind::Invalid, sentence)
 }
 
-/// What a disk, or the filesystem on it, says when it is not well.
+/// The errnos with which a disk, or the filesystem on it, reports a fault.
 const DISK_ERRORS: [i32; 7] =
     [libc::EIO, libc::EROFS, libc::EDQUOT, libc::ENODEV, libc::EUCLEAN, libc::ESHUTDOWN, libc::EREMOTEIO];
 

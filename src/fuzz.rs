@@ -1,7 +1,7 @@
-//! (tests, feature `fuzzing`) What comes from outside, as bytes: disk contents, peers, people. Each target takes bytes to
-//! where they are judged, and checks what must hold of the verdict. None may panic, hang or ask for memory without bound.
+//! (tests, feature `fuzzing`) Fuzz targets for all input from disks, peers and users. Each passes bytes to a parser and
+//! checks invariants of the result. No target may panic, hang or allocate without bound.
 //!
-//! `scripts/fuzz` gives them to libFuzzer; the tests here give them every seed in `fuzz/seeds` and changed copies of them.
+//! `scripts/fuzz` runs the targets under libFuzzer. The tests here run them on the seeds in `fuzz/seeds` and on mutations.
 
 use crate::cli::fuzz as cli;
 use crate::config::{self, CoordinatorWords};
@@ -15,10 +15,10 @@ use crate::ledger::fuzz as ledger;
 use crate::percent;
 use crate::store::fuzz as store;
 
-/// A name, and what takes the bytes.
+/// A fuzz target's name, and the function that takes the input.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: [Target; 16] = [
     ("acl", fuse::acl),
     ("checkpoint", checkpoint),
@@ -38,16 +38,16 @@ pub const TARGETS: [Target; 16] = [
     ("words", words),
 ];
 
-/// The attribute of a record.
+/// Fuzzes the decoder of a record's extended attribute.
 fn record(bytes: &[u8]) {
     let Ok(record) = Record::decode(bytes) else { return };
-    // What another key's record says of itself is judged by the name of its file.
+    // A record that names another key still decodes. Only the comparison with its file's name rejects it.
     if let Ok(again) = record.encode() {
         assert_eq!(Record::decode(&again).expect("it was made here"), record);
     }
 }
 
-/// A file of Mooncake's, and its path.
+/// Fuzzes the parsers of Mooncake's files, bucket indexes and paths.
 fn legacy_record(bytes: &[u8]) {
     if let Ok(found) = legacy::locate_bytes(bytes) {
         let end = found.value.offset.checked_add(found.value.bytes);
@@ -66,7 +66,7 @@ fn legacy_record(bytes: &[u8]) {
     }
 }
 
-/// A checkpoint whose sum is right, whatever is in it.
+/// Fuzzes the checkpoint's decoder. The input gets a valid checksum, so that the decoder goes beyond that check.
 fn checkpoint(bytes: &[u8]) {
     let sealed = [bytes, &xxhash_rust::xxh3::xxh3_64(bytes).to_le_bytes()].concat();
     if let Ok(checkpoint) = Checkpoint::decode(&sealed) {
@@ -84,11 +84,11 @@ fn superblock(bytes: &[u8]) {
     }
 }
 
-/// Lines written to a control file.
+/// Fuzzes the parser of the lines that are written to a control file.
 fn control(bytes: &[u8]) {
     for line in command::split_lines(bytes).unwrap_or_default() {
         if let Err(e) = command::parse_line(line, None) {
-            // Whatever was written, the reply is a line for a terminal.
+            // Whatever the input was, the reply must be one line without control characters.
             let reply = reply::failure(&e);
             let sentence = reply.trim_end_matches('\n');
             assert!(!sentence.chars().any(char::is_control), "{sentence:?}");
@@ -96,7 +96,7 @@ fn control(bytes: &[u8]) {
     }
 }
 
-/// A file of a coordinator's, and the same words on a command line. What is said of it is the same whatever the password.
+/// Fuzzes the coordinator's settings, as a file and as an option. No message may depend on the password.
 fn coordinator(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let said = |text: &str| {
@@ -114,7 +114,7 @@ fn coordinator(bytes: &[u8]) {
     drop(text.parse::<CoordinatorWords>().and_then(|words| words.coordinator()));
 }
 
-/// Words of options: sizes, times, percents, modes, names.
+/// Fuzzes the parsers of option values: sizes, durations, percentages, modes and percent-encoded names.
 fn words(bytes: &[u8]) {
     let name = percent::encode(bytes);
     assert_eq!(percent::decode(name.as_bytes()).as_deref(), Some(bytes));
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
     use crate::random::Random;
 
-    /// Changed copies of a target's seeds that it gets here. Options build the whole tree of commands each time.
+    /// How many mutated seeds the test gives a target. `options` is slow: it builds the whole tree of commands each time.
     fn copies(target: &str) -> usize {
         if target == "options" { 500 } else { 10_000 }
     }
@@ -183,7 +183,7 @@ mod tests {
         bytes
     }
 
-    /// `FENCEFS_TEST_SEED` makes other changes.
+    /// Set `FENCEFS_TEST_SEED` to get other mutations.
     #[test]
     fn every_target_has_seeds_and_stands_changes_of_them() {
         let seed = std::env::var("FENCEFS_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());

@@ -1,7 +1,7 @@
-//! Tenants, keys, digests and epochs: values that can only be made valid.
+//! Tenants, keys, digests and epochs: types whose constructors accept only valid values.
 //!
-//! The *storage key* of a key is `tenant NUL key`; its XXH3-128 names the record on disk. Nothing below the
-//! edge checks these again.
+//! The *storage key* of a key is `tenant NUL key`; its XXH3-128 names the record on disk. Code that receives these types
+//! need not validate them again.
 
 use std::fmt;
 use std::sync::Arc;
@@ -84,8 +84,8 @@ impl Key {
         &self.0
     }
 
-    /// The components of the path that names this key, or `None` where no path can: an empty, `.` or `..`
-    /// component, a slash first or last, a NUL, the reserved name as the first component.
+    /// The components of the path that names this key. `None` if no path can name it, because it has an empty, `.` or `..`
+    /// component, a leading or trailing slash, a NUL, or the reserved name as its first component.
     pub fn path(&self) -> Option<impl Iterator<Item = &[u8]>> {
         let ok = !self.0.contains(&0)
             && self.0.split(|b| *b == b'/').next() != Some(RESERVED)
@@ -93,13 +93,13 @@ impl Key {
         ok.then(|| self.0.split(|b| *b == b'/'))
     }
 
-    /// What this key has behind the path of a directory: nothing for the directory itself; `None` where it is not in there.
+    /// The rest of this key after the path `directory`, with its slash. Empty for the directory itself, `None` outside it.
     pub fn behind(&self, directory: &Key) -> Option<&[u8]> {
         let rest = self.0.strip_prefix(&*directory.0)?;
         (rest.is_empty() || rest[0] == b'/').then_some(rest)
     }
 
-    /// The key that this one becomes as a directory gets another name; `None` where it is not in there.
+    /// The key that this key becomes when the directory `from` is renamed to `to`; `None` if it is not in `from`.
     pub fn renamed(&self, from: &Key, to: &Key) -> Result<Option<Key>> {
         self.behind(from).map(|rest| Key::new([&*to.0, rest].concat())).transpose()
     }
@@ -117,8 +117,8 @@ impl fmt::Display for Key {
     }
 }
 
-/// What a record holds; part of what its digest covers, so a directory and a value of one path never meet.
-/// Records and checkpoints store its number.
+/// What a record holds. The digest depends on it, so a directory and a value with the same path have different records.
+/// Records and checkpoints store the variant's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RecordKind {
     /// A value.
@@ -130,7 +130,6 @@ pub enum RecordKind {
 }
 
 impl RecordKind {
-    /// The kind that is stored as this number.
     pub(crate) fn from_number(number: u8) -> Option<Self> {
         [Self::File, Self::Symlink, Self::Directory].get(usize::from(number)).copied()
     }
@@ -167,7 +166,7 @@ impl Digest {
         self.0 as u64
     }
 
-    /// The high 64 bits, with which the file's name begins.
+    /// The high 64 bits, with which the name of the record's file begins.
     pub(crate) fn high(self) -> u64 {
         (self.0 >> 64) as u64
     }
@@ -226,7 +225,7 @@ impl fmt::Debug for Digest {
 #[cfg(test)]
 pub(crate) static COLLIDE: AtomicBool = AtomicBool::new(false);
 
-/// The generation that last emptied a tenant; 0 until a removal raises it. A tenant's records live below it.
+/// The generation of the last removal that emptied a tenant, or 0. It names the directory of the tenant's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u64);
 

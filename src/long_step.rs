@@ -31,9 +31,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// How often a step is logged.
+/// How often a long step logs its progress.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// How often the listener hears of the steps. Work that is done sooner is not reported.
+/// How often the listener is told of progress. Work that ends sooner is not reported.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 /// How long a step counts as advancing after its last item.
 const ADVANCING_FOR: Duration = Duration::from_secs(3);
@@ -59,7 +59,7 @@ pub(crate) enum Phase {
     Deleting,
 }
 
-/// A phase, and the tenant that it works for if that is a single one.
+/// A phase, and the name of its tenant if the step works on a single tenant.
 type Work = (Phase, Option<Arc<str>>);
 
 /// When each piece of work last advanced, and to what count.
@@ -67,7 +67,7 @@ static LATEST: Mutex<BTreeMap<Work, (Instant, u64)>> = Mutex::new(BTreeMap::new(
 static LISTENER: Mutex<Option<Listener>> = Mutex::new(None);
 
 impl Phase {
-    /// What the phase counts, for people.
+    /// A description of the items that the phase counts, for logs and progress messages.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Phase::Sweeping => "cached inodes invalidated",
@@ -97,7 +97,7 @@ pub(crate) struct LongStep {
     tenant: Option<Arc<str>>,
     began: Instant,
     count: AtomicU64,
-    /// How many times [`LOG_EVERY`] had passed at the last line of the log.
+    /// How many intervals of [`LOG_EVERY`] had passed when the step last wrote to the log.
     logged: AtomicU64,
 }
 
@@ -133,7 +133,7 @@ impl LongStep {
         }
     }
 
-    /// Advances to `count` items in all. For a step that one thread reports.
+    /// Raises the total to `count` items. Use it only if a single thread reports the step's progress.
     pub(crate) fn reach(&self, count: u64) {
         self.advance(count.saturating_sub(self.count.load(Ordering::Relaxed)) as usize);
     }

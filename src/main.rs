@@ -1,9 +1,9 @@
-//! The `fencefs` command: parse, run, exit status.
+//! The entry point of the `fencefs` command.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    // Tests name the steps to fail at in the environment of the process.
+    // Tests configure the fail points through the environment of the process.
     #[cfg(feature = "failpoints")]
     let _scenario = fail::FailScenario::setup();
     fencefs::cli::main()

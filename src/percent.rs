@@ -1,25 +1,25 @@
-//! Percent-encoded names: any bytes as one word.
+//! Percent-encoding, which writes any bytes as one printable word.
 //!
-//! RFC 3986 unreserved bytes stay, every other byte is `%XX` in upper case. The spelling is canonical: a name has one, and it
-//! is one name's, so a listing of such words never shows a name twice.
+//! RFC 3986 unreserved bytes stay, and every other byte becomes `%XX` in upper case. Each name has exactly one accepted
+//! encoding, so a listing of encoded names never shows a name twice.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// The word for a name.
+/// Percent-encodes a name.
 pub fn encode(name: &[u8]) -> String {
     percent_encode(name, ESCAPED).to_string()
 }
 
-/// The name that a word stands for, or `None` where it is not exactly what [`encode`] makes of one: a lower-case escape, an
-/// escaped byte that should stay, a bare byte that should be escaped, a cut escape.
+/// Decodes a word. Returns `None` unless it is exactly what [`encode`] produces, so for a lower-case or incomplete escape,
+/// an escaped unreserved byte, or a bare byte that should be escaped.
 pub fn decode(word: &[u8]) -> Option<Vec<u8>> {
     let name: Vec<u8> = percent_decode(word).collect();
     (encode(&name).as_bytes() == word).then_some(name)
 }
 
-/// The word for a name as a directory entry, which cannot be empty, `.` or `..`.
+/// Like [`encode`], but the result is a valid directory entry: never empty, `.` or `..`.
 pub(crate) fn encode_entry(name: &[u8]) -> String {
     match name {
         b"" => "%".to_owned(),
@@ -28,7 +28,7 @@ pub(crate) fn encode_entry(name: &[u8]) -> String {
     }
 }
 
-/// The name of a word that [`encode_entry`] made.
+/// The inverse of [`encode_entry`].
 pub(crate) fn decode_entry(word: &[u8]) -> Option<Vec<u8>> {
     match word {
         b"%" => Some(Vec::new()),

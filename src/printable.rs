@@ -1,30 +1,30 @@
-//! Text that a terminal only shows. What comes from outside (the name of a request, a word of another program) may hold
-//! characters that move the cursor, forge a line or turn the direction of what follows; here they become escapes.
+//! Makes text safe to print on a terminal. Text from outside, such as the id of a request, may contain characters that move
+//! the cursor, forge a line or reverse the writing direction. These functions escape them.
 
 use std::borrow::Cow;
 use std::path::Path;
 
-/// Whether a terminal does something else with a character than show it, or shows nothing.
+/// Whether a character is invisible on a terminal, or controls the terminal or the writing direction.
 pub fn is_hidden(c: char) -> bool {
     let directs = |c| matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}');
-    // Beyond ASCII: soft hyphens, marks of annotations, and tags, which repeat ASCII unseen.
+    // Soft hyphens, annotation marks, and Unicode's tag characters, which are an invisible copy of ASCII.
     let is_unseen =
         |c| matches!(c, '\u{ad}' | '\u{180e}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e0fff}');
     c.is_control() || directs(c) || is_unseen(c)
 }
 
-/// The text with such characters as `\uXXXX`, as JSON spells them: JSON has them in strings alone, so it stays the same
-/// value for whoever parses it. Newlines end lines and stay.
+/// Escapes the characters of [`is_hidden`], except newlines, as `\uXXXX`. That is JSON's syntax, and JSON text has such
+/// characters only in strings, so escaped JSON still parses to the same value.
 pub fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |c| is_hidden(c) && c != '\n')
 }
 
-/// The same of a text that is to be one line.
+/// Like [`lines`], but escapes newlines too, so that the result is one line.
 pub fn line(text: &str) -> Cow<'_, str> {
     escape(text, is_hidden)
 }
 
-/// The message as one line for a terminal: errors from elsewhere may hold anything.
+/// Joins a message's lines with semicolons and escapes it, since errors from other programs may contain anything.
 pub(crate) fn one_line(message: &str) -> String {
     let parts = message.lines().map(str::trim).filter(|s| !s.is_empty());
     parts.map(line).collect::<Vec<_>>().join("; ")

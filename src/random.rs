@@ -1,4 +1,4 @@
-//! (tests) SplitMix64: choices that are the same on every machine for one seed.
+//! (tests) The SplitMix64 random generator, which gives the same numbers on every machine for one seed.
 
 pub(crate) struct Random(pub(crate) u64);
 

@@ -1,4 +1,4 @@
-//! What a removal covers, how it removes, and its number.
+//! The scope, the mode and the generation (sequence number) of a removal.
 
 use std::fmt;
 
@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::key::{Epoch, Tenant};
 
-/// Number of a removal request. Global and tenant requests are numbered in one sequence, so a global request dominates
-/// every tenant request below it; zero is before the first.
+/// The sequence number of a removal request. Global and tenant requests share one sequence, so a global request covers
+/// every tenant request with a lower number. Zero comes before the first request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub u64);
@@ -43,7 +43,7 @@ impl Scope {
         }
     }
 
-    /// The scope of these words; `None` where they name none.
+    /// Parses a scope's [`word`](Self::word) and its tenant's name; `None` if they are not a valid scope.
     pub fn from_words(word: &str, tenant: Option<&str>) -> Option<Scope> {
         match (word, tenant) {
             ("global", None) => Some(Scope::Global),
@@ -62,7 +62,7 @@ impl Scope {
         self.tenant().is_none_or(|own| own == tenant)
     }
 
-    /// The tenant, where it is one.
+    /// The scope's tenant; `None` for the global scope.
     pub fn tenant(&self) -> Option<&Tenant> {
         match self {
             Scope::Global => None,
@@ -80,14 +80,14 @@ impl fmt::Display for Scope {
     }
 }
 
-/// How a removal removes.
+/// Whether a removal deletes the values' files before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// The bytes are gone before the removal is acknowledged.
     #[default]
     Physical,
-    /// The keys are; their bytes may follow.
+    /// The keys are gone before the removal is acknowledged, but their bytes may be deleted later.
     Logical,
 }
 

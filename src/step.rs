@@ -1,5 +1,5 @@
-//! Named steps, and calls of the disk: where tests, with the feature `failpoints`, inject an error, stop the process or stall, and where a
-//! schedule of theirs may go on with another thread (`sync`). Otherwise they are nothing.
+//! Fail points: named steps and disk calls at which tests (feature `failpoints`) inject an error, kill the process or
+//! stall. A test's scheduler may also switch threads at a step (`sync`). In other builds the macros do nothing.
 
 /// Marks a named step of a function that returns [`crate::Result`].
 ///
@@ -15,7 +15,7 @@ macro_rules! step {
     };
 }
 
-/// Marks a named moment that tests can stretch, where nothing can fail.
+/// Marks a named point at which tests can delay the thread, but not inject an error.
 macro_rules! stall {
     ($name:literal) => {
         #[cfg(test)]
@@ -26,8 +26,8 @@ macro_rules! stall {
     };
 }
 
-/// Marks a call of the disk. Only the module `os` makes them, so every call of every operation has its mark, and a test
-/// can have the n-th fail without a name for it.
+/// Marks a system call on the disk. The module `os` makes all such calls and marks each, so a test can fail the n-th call
+/// of any operation without a named step.
 macro_rules! call {
     ($name:literal) => {
         #[cfg(feature = "failpoints")]
@@ -35,7 +35,7 @@ macro_rules! call {
     };
 }
 
-/// What a test does at each call of the disk; the errno that the call is to fail with.
+/// A test's hook that gets the name of each disk call, and returns the errno with which that call should fail.
 #[cfg(feature = "failpoints")]
 pub(crate) type AtCalls = Box<dyn FnMut(&'static str) -> Option<i32>>;
 
@@ -44,7 +44,7 @@ thread_local! {
     static AT_CALLS: std::cell::Cell<Option<AtCalls>> = const { std::cell::Cell::new(None) };
 }
 
-/// From now on this thread's calls of the disk are told to `at_calls`, until the next time. Returns the previous one.
+/// Installs `at_calls` as the hook for this thread's disk calls, and returns the previous hook.
 #[cfg(all(test, feature = "failpoints"))]
 pub(crate) fn at_calls(at_calls: Option<AtCalls>) -> Option<AtCalls> {
     AT_CALLS.replace(at_calls)
@@ -52,7 +52,7 @@ pub(crate) fn at_calls(at_calls: Option<AtCalls>) -> Option<AtCalls> {
 
 #[cfg(feature = "failpoints")]
 pub(crate) fn called(name: &'static str) -> crate::Result<()> {
-    // What it does itself is told to nobody.
+    // The hook is taken out while it runs, so that its own disk calls do not invoke it.
     let Some(mut at_calls) = AT_CALLS.take() else { return Ok(()) };
     let errno = at_calls(name);
     AT_CALLS.set(Some(at_calls));
@@ -65,13 +65,13 @@ thread_local! {
     static IS_SINGLE_THREADED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Has stores on this thread start no background threads, and do their walks on this thread: a test then sees every call of the disk.
+/// Makes stores on this thread start no threads and walk on this thread, so that a test's hook sees every disk call.
 #[cfg(all(test, feature = "failpoints"))]
 pub(crate) fn set_single_threaded(is_single_threaded: bool) {
     IS_SINGLE_THREADED.set(is_single_threaded);
 }
 
-/// Whether a test has asked for that.
+/// Whether a test has called `set_single_threaded(true)` on this thread.
 pub(crate) fn is_single_threaded() -> bool {
     #[cfg(all(test, feature = "failpoints"))]
     return IS_SINGLE_THREADED.get();
@@ -79,8 +79,8 @@ pub(crate) fn is_single_threaded() -> bool {
     false
 }
 
-/// With `FAILPOINT_BARRIERS=NAME`, holds the thread at a step while a test listens on the abstract socket
-/// `NAME/STEP`, or keeps the connection that it has accepted there.
+/// With `FAILPOINT_BARRIERS=NAME`, blocks the thread at a step while a test listens on the abstract socket `NAME/STEP`, or
+/// keeps open the connection that it has accepted there.
 #[cfg(feature = "failpoints")]
 pub(crate) fn wait_at_barrier(step: &str) {
     use std::os::linux::net::SocketAddrExt;
@@ -96,7 +96,7 @@ pub(crate) fn wait_at_barrier(step: &str) {
     }
 }
 
-/// With `return(DIR)`, holds the thread once at the FIFO `DIR/NAME`. It renames that to `DIR/held`, and waits for a writer.
+/// With the action `return(DIR)`, renames the FIFO `DIR/NAME`, if any, to `DIR/held`, and blocks until a writer opens it.
 #[cfg(feature = "failpoints")]
 pub(crate) fn hold(step: &'static str, name: &str) {
     fail::fail_point!(step, |dir: Option<String>| {
@@ -106,7 +106,7 @@ pub(crate) fn hold(step: &'static str, name: &str) {
     });
 }
 
-/// The error that a fail point stands for.
+/// The error that the fail point's action `return(word)` injects. The word `kill` ends the process instead.
 #[cfg(feature = "failpoints")]
 pub(crate) fn injected(step: &'static str, word: Option<String>) -> crate::Error {
     let errno = match word.as_deref() {

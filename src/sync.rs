@@ -1,6 +1,6 @@
-//! Locks, the atomic that decides between threads, and the start of a thread. In production they are what they always are.
-//! In unit tests a scheduler may say who goes on at each of them and at each named step, so that orders come up that a
-//! machine has once a year: `store::tests::schedules`.
+//! Locks, an atomic, and the start of threads. In production these are the types of `parking_lot` and `std`. In unit tests
+//! a scheduler may switch threads at each use of them and at each named step, to explore rare interleavings
+//! (`store::tests::schedules`).
 
 #[cfg(test)]
 pub(crate) mod scheduled;
@@ -17,7 +17,7 @@ pub use scheduled::{AtomicU8, Condvar, Mutex, MutexGuard, turn};
 #[cfg(not(test))]
 pub use std::sync::atomic::AtomicU8;
 
-/// Tells the threads of a test's schedule apart, which are one to the system.
+/// Identifies a thread of a test's schedule, whose threads all share one system thread. Always 0 in production.
 #[cfg(not(test))]
 pub fn turn() -> usize {
     0
@@ -40,7 +40,7 @@ pub(crate) fn catches_panics() -> bool {
     CATCHES_PANICS.get()
 }
 
-/// Starts a thread that nobody waits for.
+/// Starts a detached thread.
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
     let failed = |e| Error::os(format!("cannot start the thread {name}"), e);
     #[cfg(test)]

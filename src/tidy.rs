@@ -1,5 +1,5 @@
-//! (tests) The rules of the tree itself: layers, letters, names. Text is checked, not meaning; each message
-//! says what to do.
+//! (tests) Checks the rules of the source tree: its layers, ASCII only, and file names. The checks read text, not meaning.
+//! Each failure's message says how to fix it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::Path;
 mod circles;
 mod tables;
 
-/// Files that may hold the keyword, relative to src/.
+/// The files that may contain unchecked code (see `no_unchecked_code`), relative to src/, and what each needs it for.
 /// `os/device.rs`: two ioctls of the FUSE device, a descriptor that a library owns, and a thread with descriptors of its own. `os/lease.rs`: four of fcntl's commands. `os/handle.rs`, `os/waited.rs`,
 /// `os/write_out.rs`: four calls that rustix does not have. `os/process.rs`: one ioctl of a pidfd.
 /// `os/idmap.rs`: three ioctls of a namespace, listmount and statmount. `os/memory.rs`: malloc_trim and mallopt.
@@ -33,9 +33,9 @@ const UNSAFE_ALLOWED: [&str; 15] = [
     "os/waited.rs",
     "os/write_out.rs",
 ];
-/// Names that say nothing of what is inside.
+/// Names that are forbidden for files and folders, because they say nothing about the content.
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "helpers", "manager", "handler"];
-/// What modules of the lowest layer may take from each other: there is nothing below them.
+/// The imports that are allowed within the lowest layer, as pairs of the importing and the imported module.
 const WITHIN_LOWEST: [(&str, &str); 11] = [
     ("at_once", "error"),
     ("at_once", "sync"),
@@ -71,7 +71,7 @@ fn sources(root: &str) -> Vec<(String, String)> {
     found
 }
 
-/// The lines of a text that are no comments, with their numbers.
+/// The lines of a text that are not comments, with their line numbers.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().map(|(n, l)| (n + 1, l)).filter(|(_, l)| !l.trim_start().starts_with("//"))
 }
@@ -92,7 +92,7 @@ fn layers() -> BTreeMap<String, u32> {
     layers
 }
 
-/// The module of a file.
+/// The top-level module of a file.
 fn module_of(path: &str) -> &str {
     path.split('/').next().unwrap_or(path).trim_end_matches(".rs")
 }
@@ -101,7 +101,7 @@ fn module_of(path: &str) -> &str {
 fn imports(line: &str) -> impl Iterator<Item = &str> {
     line.split(concat!("crate", "::")).skip(1).map(|rest| {
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
-        // The crate's root gives `error`'s types another name.
+        // The crate's root re-exports the types of `error`.
         match &rest[..end] {
             "Error" | "Kind" | "Result" => "error",
             module => module,
@@ -172,7 +172,7 @@ fn names_say_something() {
     }
 }
 
-/// Clippy refuses the name `Store` in the rooms, but the layers above them need it.
+/// Clippy refuses the name `Store` in the rooms. The layers above need that name, so this test checks them instead.
 #[test]
 fn the_store_has_its_methods_in_one_file() {
     for (path, text) in sources("src").iter().filter(|(path, _)| path != "store/api.rs") {
@@ -183,7 +183,7 @@ fn the_store_has_its_methods_in_one_file() {
     }
 }
 
-/// The names in backquotes of a line, cell by cell of a table.
+/// The backquoted words in each cell of a Markdown table's row.
 fn quoted(line: &str) -> impl Iterator<Item = Vec<&str>> {
     line.split(" | ").map(|cell| cell.split('`').skip(1).step_by(2).collect())
 }
@@ -196,7 +196,7 @@ fn is_path_of_names(word: &str) -> bool {
     word.split("::").all(is_name)
 }
 
-/// The file that the tests of a module stand in, below the crate's root.
+/// The path, from the crate's root, of the file that contains the tests of a module.
 fn test_file(modules: &[&str]) -> Option<String> {
     let inside = modules.strip_suffix(&["tests"]).unwrap_or(modules).join("/");
     let all = modules.join("/");
@@ -210,19 +210,19 @@ fn read(path: &str) -> String {
     text.unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// Whether a word stands alone somewhere in the lines that are no comments.
+/// Whether `word` occurs as a whole identifier outside the comments of `text`.
 fn has_word(text: &str, word: &str) -> bool {
     let mut words = code(text).flat_map(|(_, l)| l.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
     words.any(|found| found == word)
 }
 
-/// Words of steps; `ledger.redb` is a file.
+/// The prefixes of the names of fail points. `ledger.redb` has such a prefix too, but is a file.
 const STEPS: [&str; 8] =
     ["removal.", "ledger.", "recover.", "migrate.", "retire.", "attach.", "legacy.", "publish."];
 
-/// Asserts of the tables of a matrix that what they name exists: a name with `::` that begins small is a test, a path below
-/// src/ is followed by names of that file, and a name with a dot that begins like a step is one. How many tests and names
-/// there are, and how many rows by their letter.
+/// Asserts that everything exists that the tables of a Markdown page name. A lower-case path with `::` is a test, a word
+/// with a prefix of `STEPS` is a fail point, and identifiers after a path in src/ must occur in that file. Returns the
+/// numbers of tests and of identifiers, and the number of rows for each letter of the rows' IDs.
 fn check_matrix(matrix: &str) -> (usize, usize, BTreeMap<String, usize>) {
     let text = read(matrix);
     let mounted = read("mount-tests/main.rs");
@@ -270,7 +270,7 @@ fn check_test(at: &str, word: &str, mounted: &str) {
     let mut modules: Vec<&str> = word.split("::").collect();
     let name = modules.pop().unwrap_or_default();
     let path = test_file(&modules).or_else(|| {
-        // A module within the file of another.
+        // The tests may be in an inline module, in the file of its parent.
         let (inner, outer) = modules.split_last()?;
         let path = test_file(outer)?;
         read(&path).contains(&format!("mod {inner} {{")).then_some(path)
@@ -290,7 +290,7 @@ fn check_test(at: &str, word: &str, mounted: &str) {
 fn the_removal_matrix_names_what_there_is() {
     const MATRIX: &str = "mount-tests/removal-matrix.md";
     let (tests, names, rows) = check_matrix(MATRIX);
-    // The matrix, the invariants, the timelines, the acceptance criteria.
+    // The letters stand for the matrix, the invariants, the timelines and the acceptance criteria.
     for (letter, count) in [("M", 16), ("I", 13), ("T", 4), ("A", 6)] {
         assert_eq!(rows.get(letter), Some(&count), "{MATRIX}: rows that begin with {letter}");
     }
@@ -301,7 +301,7 @@ fn the_removal_matrix_names_what_there_is() {
 fn the_recovery_matrix_names_what_there_is() {
     const MATRIX: &str = "mount-tests/recovery-matrix.md";
     let (tests, names, rows) = check_matrix(MATRIX);
-    // The design, the ordering contract, the operational behaviour, the validation, the tenants.
+    // The letters stand for the design, the ordering contract, the operational behaviour, the validation and the tenants.
     for (letter, count) in [("D", 6), ("O", 5), ("C", 5), ("V", 11), ("T", 4)] {
         assert_eq!(rows.get(letter), Some(&count), "{MATRIX}: rows that begin with {letter}");
     }
@@ -312,7 +312,7 @@ fn the_recovery_matrix_names_what_there_is() {
 fn the_page_on_threats_names_what_there_is() {
     const PAGE: &str = "mount-tests/threats.md";
     let (tests, names, rows) = check_matrix(PAGE);
-    // The mount, beside the mount, the daemon.
+    // The letters stand for threats through the mount, beside the mount, and to the daemon.
     for (letter, count) in [("W", 5), ("B", 3), ("D", 4)] {
         assert_eq!(rows.get(letter), Some(&count), "{PAGE}: rows that begin with {letter}");
     }

@@ -66,7 +66,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Borrower {
-    /// Only the drive's opener uses it, so one message at most is under way.
+    /// Only the drive's opener thread uses the channel, so at most one message is under way.
     channel: Mutex<Option<Channel>>,
     failed_at: Mutex<Option<Instant>>,
 }
@@ -77,12 +77,12 @@ struct Channel {
 }
 
 impl Borrower {
-    /// False in a plain directory, and after a recent failure. Never waits for a drive.
+    /// Whether to try borrowing: not in a plain directory, nor after a recent failure. Never waits for a drive.
     pub(crate) fn is_worth_asking(&self, directory: &Directory) -> bool {
         !directory.is_plain() && self.failed_at.lock().is_none_or(|at| at.elapsed() > PAUSE)
     }
 
-    /// Returns a record, or `None` for a miss, for each of the first `names`. The list ends before a name that needs its path.
+    /// Returns a record, or `None` for a miss, for each of the first `names`. Stops at a name that must be opened by path.
     pub(crate) fn borrow<'n>(
         &self,
         directory: &Directory,

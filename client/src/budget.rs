@@ -21,9 +21,9 @@ struct Used {
     written: usize,
     /// Loads that are submitted and have not begun.
     queued_loads: usize,
-    /// Those of them whose files are open.
+    /// The queued loads whose files are already open.
     opened_loads: usize,
-    /// A lower limit of bytes for puts, in a small store.
+    /// A tighter limit than `max_bytes` that applies to puts, if the store is small.
     max_put_bytes: Option<usize>,
 }
 
@@ -103,7 +103,7 @@ impl Budget {
         may_begin
     }
 
-    /// Notes how many of the puts are written.
+    /// Records how many of the puts in flight are written and wait for their link.
     pub(crate) fn set_written(&self, count: usize) {
         self.used.lock().written = count;
     }

@@ -17,7 +17,7 @@ const COPY_BYTES: usize = 1 << 20;
 pub trait Buffer: Send + 'static {
     /// The pieces that a put writes, in order.
     fn pieces(&self) -> Vec<IoSlice<'_>>;
-    /// The same pieces, for a get to fill.
+    /// The same pieces as in `pieces`, for a get to fill.
     fn pieces_mut(&mut self) -> Vec<IoSliceMut<'_>>;
 }
 
@@ -31,7 +31,7 @@ impl Buffer for Vec<u8> {
     }
 }
 
-/// What must be known of a buffer before its file is opened.
+/// A buffer's length, and whether it suits O_DIRECT. Both must be known before its file is opened.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Shape {
     pub(crate) length: usize,
@@ -99,7 +99,7 @@ pub(crate) fn write_from(buffer: &impl Buffer, mut file: &File, is_direct: bool)
     Ok(())
 }
 
-/// FUSE pins the caller's memory even without O_DIRECT, for a file whose data goes through the daemon uncached.
+/// Whether the kernel could not pin the buffer. FUSE pins it even without O_DIRECT, if the daemon serves it uncached.
 fn needs_copy(error: &Error, is_direct: bool) -> bool {
     !is_direct && Errno::from_io_error(error) == Some(Errno::FAULT)
 }
@@ -116,7 +116,7 @@ fn write_by_copy(piece: &[u8], mut file: &File) -> Result<usize> {
     file.write(&chunk)
 }
 
-/// Lets the kernel copy, so that an address that is not valid gives an error and not a crash.
+/// Copies through a memfd, so that an invalid address gives an error and not a crash.
 fn checked_copy(source: &[u8], target: &mut [u8]) -> Result<()> {
     let scratch = File::from(memfd_create("fencefs-copy", MemfdFlags::CLOEXEC)?);
     scratch.write_all_at(source, 0)?;

@@ -74,7 +74,7 @@ impl<B: Buffer> Cache<B> {
         Ok(cache)
     }
 
-    /// A drive that is late goes on connecting in the background. The watchdog probes one that is missing until it comes.
+    /// Connects all drives. A slow drive goes on in the background, and the watchdog probes a missing one until it appears.
     fn connect(&self, timeout: Duration) -> Result<()> {
         let start = Instant::now();
         let mut outcomes = Vec::new();
@@ -114,7 +114,7 @@ impl<B: Buffer> Cache<B> {
     /// Runs a job and waits for it. Only a wrong argument is an error.
     pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
         if matches!(operation, Operation::Put(_)) {
-            // With the current epoch known, no clock decides whether a removal came first.
+            // With the current epoch known, no clock has to decide whether a removal preceded the put.
             self.check_drives();
             self.wait_for_status();
         }
@@ -160,7 +160,7 @@ impl<B: Buffer> Cache<B> {
         self.feed.take()
     }
 
-    /// Takes the sentences for a log about repairs and the drives' states. Those of a kind come at most every 10 s.
+    /// Takes the log messages about repairs and the drives' states. Each kind of message comes at most every 10 s.
     pub fn warnings(&self) -> Vec<String> {
         let take = |drive: &Arc<Drive>| {
             drive.condition();
@@ -198,7 +198,7 @@ impl<B: Buffer> Cache<B> {
     /// Like [`clear`](Self::clear), with a choice of the mode and of whom to wait for.
     pub fn clear_with(&self, options: ClearOptions, timeout: Duration) -> Result<()> {
         let cleared = removal::clear(&self.drives, options, timeout);
-        // The next put must find the new epoch known.
+        // Read the status again, so that the next put already knows the new epoch.
         self.check_drives();
         cleared.inspect(|()| self.wait_for_status())
     }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::facts::Facts;
 
-/// Beyond this the list starts again. A key that is forgotten costs one more failed get.
+/// At this many keys the list is emptied. A key that is forgotten costs one more failed get.
 const MAX_KEYS: usize = 1 << 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,7 +22,7 @@ const TENANT_NAME_RULE: &str =
     "a tenant's name is 1 to 64 characters of A-Z a-z 0-9 . _ - and does not start with a dot";
 
 pub(crate) struct Directory {
-    /// As the caller named it.
+    /// The path that the caller gave, made absolute but not resolved.
     path: PathBuf,
     /// The encoded namespace, or empty.
     namespace: String,
@@ -33,7 +33,7 @@ pub(crate) struct Directory {
     /// True if the last status that was read came from a stand-in.
     has_stand_in: AtomicBool,
     tenant: OnceLock<Tenant>,
-    /// What the namespace stands for.
+    /// The JSON text of `Cache::describe`, which says what the namespace holds.
     pub(crate) description: OnceLock<String>,
 }
 
@@ -44,10 +44,10 @@ pub(crate) struct Status {
     pub(crate) identity: u64,
     /// The tenant's quota, or the size of a plain directory's filesystem.
     pub(crate) size: u64,
-    /// `None` in a plain directory, as is `epoch`.
+    /// `None` in a plain directory (one that is not on a fencefs mount), as is `epoch`.
     pub(crate) storage_id: Option<Arc<str>>,
     pub(crate) epoch: Option<u64>,
-    /// The epoch may be that of a removal of this tenant. Daemons up to version 0.7 do not tell.
+    /// Whether a removal of this tenant may have begun the epoch. Always true up to version 0.7, which does not report it.
     pub(crate) was_cleared: bool,
     pub(crate) is_removing: bool,
     pub(crate) is_fleet: bool,
@@ -102,7 +102,7 @@ impl Directory {
         self.tenant.get().is_none() && self.may_be_plain.load(Ordering::Relaxed)
     }
 
-    /// False for a plain directory, and for a drive that has not come yet. A mount whose daemon does not answer counts.
+    /// False for a plain directory, and for a drive that is not mounted yet. True for a mount whose daemon does not answer.
     pub(crate) fn was_mounted(&self) -> bool {
         self.tenant.get().is_some() || !(self.is_plain() || self.was_unusable.load(Ordering::Relaxed))
     }
@@ -142,7 +142,7 @@ impl Directory {
 
     fn find_tenant(&self) -> Result<Option<Tenant>> {
         let exists = self.path.try_exists().inspect_err(|e| {
-            // A stand-in without its drive answers so in a tenant that never evicts.
+            // A stand-in for a missing drive answers ENODEV in a tenant that never evicts.
             if Errno::from_io_error(e) == Some(Errno::NODEV) && is_below_fencefs(&self.path) {
                 self.has_stand_in.store(true, Ordering::Relaxed);
             }
@@ -159,7 +159,7 @@ impl Directory {
         if !is_fuse(&path)? {
             return Ok(None);
         }
-        // From the top, because `.fencefs` is an ordinary name below a tenant's directory.
+        // Search from the top, because `.fencefs` is an ordinary name below a tenant's directory.
         for root in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
             if is_fuse(root)? && root.join(".fencefs/by-key").try_exists()? {
                 let below = path.strip_prefix(root).map_err(Error::other)?;
@@ -204,7 +204,7 @@ impl Directory {
         }
     }
 
-    /// Fails if a stand-in serves the mount. That has none of the store's keys, and keeps none.
+    /// Reads the drive's status. Fails if a stand-in serves the mount, since a stand-in neither has nor keeps keys.
     pub(crate) fn status(&self) -> Result<Status> {
         let Some(tenant) = self.tenant()? else {
             let disk = rustix::fs::statvfs(&self.path).map_err(|e| cannot("reach", &self.path, e))?;
@@ -256,7 +256,7 @@ impl Directory {
         let submitted = requests
             .find(|request| request["generation"] == generation)
             .and_then(|request| request["submitted_ms"].as_u64());
-        // The daemon rounds down.
+        // The daemon rounds the time down, so add a millisecond.
         Ok(submitted
             .and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms.saturating_add(1)))))
     }

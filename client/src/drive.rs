@@ -50,7 +50,7 @@ pub(crate) struct Drive {
 }
 
 impl Drive {
-    /// One of a cache's `drives`. Every job is spread over all of them, so they divide the threads for lookups.
+    /// `drives` is the number of the cache's drives. Every job is spread over all, so they divide the lookup threads.
     pub(crate) fn new(
         directory: Directory,
         feed: Option<Feed>,
@@ -131,7 +131,7 @@ impl Drive {
         shape.is_aligned && self.allows_direct.load(Ordering::Relaxed)
     }
 
-    /// Whether a transfer with O_DIRECT failed because of that flag. The drive then does without it.
+    /// Whether a transfer with O_DIRECT failed because of that flag. If so, the drive stops using O_DIRECT.
     pub(crate) fn gives_up_direct(&self, error: &Error) -> bool {
         let cause = match errno(error) {
             Some(Errno::FAULT) => "the kernel cannot pin the buffer's memory",
@@ -175,7 +175,7 @@ impl Drive {
         }
     }
 
-    /// Answers a key. `action` is for the message of a failure.
+    /// Gives a key this drive's answer, and counts a failure. `action` is the verb for the failure's message.
     pub(crate) fn answer<B>(&self, key: &Key<B>, action: &str, result: Result<Answer>) {
         let result = result.map_err(|e| cannot(action, &self.directory.file(key.name()), e));
         if let Err(e) = &result

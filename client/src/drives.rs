@@ -57,7 +57,7 @@ impl<B: Buffer> Dispatch<B> for Drives<B> {
             Step::Retain(seconds) => crate::retain::submit(drive, keys, seconds),
             Step::Load => load::submit(drive, keys),
             Step::Put => {
-                // With several drives an earlier round has looked the keys up.
+                // With several drives, an earlier round has already looked the keys up.
                 if self.all.len() == 1 {
                     lookup::look_ahead(drive, &keys);
                 }

@@ -1,4 +1,4 @@
-//! Errors with a sentence for people, and what they say about a drive.
+//! Builds errors with readable messages, and classifies errors by what they say about a drive.
 
 use std::fmt;
 use std::io::{Error, ErrorKind};
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-/// A sentence that keeps the errno of its cause.
+/// An error message that keeps the errno of its cause.
 #[derive(Debug)]
 struct Explained(String, Option<Errno>);
 
@@ -18,7 +18,6 @@ impl fmt::Display for Explained {
 
 impl std::error::Error for Explained {}
 
-/// A wrong argument.
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message.into())
 }
@@ -55,7 +54,7 @@ pub(crate) fn is_missing_drive(error: &Error) -> bool {
         || matches!(errno(error), Some(Errno::NODEV | Errno::NXIO | Errno::ROFS))
 }
 
-/// The errnos of the block layer for a failed request, and of filesystems for corruption.
+/// Whether an error has an errno of the block layer for a failed request, or of a filesystem for corruption.
 pub(crate) fn is_disk_error(error: &Error) -> bool {
     matches!(errno(error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN))
 }

@@ -1,4 +1,4 @@
-//! What the library asks about a key's file.
+//! The few attributes of a key's file that the library needs.
 //!
 //! Each read makes the kernel forget a file's access time, so a stat(2), which asks for everything, costs a request to the daemon.
 
@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
 
-/// These also tell a file from one that has replaced it. The modification time would not: a touch changes it.
+/// The attributes that also tell a file from its replacement. The modification time would not: a touch changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub(crate) length: u64,
@@ -18,7 +18,7 @@ pub(crate) struct Facts {
 }
 
 impl Facts {
-    /// Of the file at `path` below `at`, or of `at` itself if the path is empty.
+    /// The attributes of the file at `path` below `at`, or of `at` itself if the path is empty.
     pub(crate) fn of(at: impl AsFd, path: &Path) -> Result<Facts> {
         let is_directory = |mode| FileType::from_raw_mode(mode).is_dir();
         let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::INO;

@@ -64,7 +64,7 @@ struct State {
 }
 
 impl Feed {
-    /// Every event after the return is heard.
+    /// Starts a thread that reads a drive's events. The file is opened first, so no event after the return is missed.
     pub(crate) fn follow(&self, directory: &Arc<Directory>, warnings: &Arc<Warnings>) -> Result<()> {
         self.0.state.lock().readers += 1;
         let reader =
@@ -166,7 +166,7 @@ impl Reader {
     }
 }
 
-/// The event of a line, unless it is of an unknown kind or about a file that is no key below `prefix`.
+/// Parses one line. `None` for an unknown kind of event, and for a file that is not a key below `prefix`.
 fn parse(line: &[u8], prefix: &Path) -> Option<Event> {
     let line: Value = serde_json::from_slice(line).ok()?;
     let key = || name::decode(Path::new(line["key"].as_str()?).strip_prefix(prefix).ok()?.to_str()?);

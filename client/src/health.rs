@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use crate::error::{is_disconnect, is_disk_error};
 
 pub(crate) const TICKS_PER_TIMEOUT: u32 = 8;
-/// So many disk errors in a row make a drive `Failing`.
+/// This many disk errors in a row make a drive `Failing`.
 const FAILING_STREAK: u32 = 3;
 
-/// The kinds of calls are watched apart, because memory answers some of them while the disk hangs.
+/// The kinds of system calls. Each is watched separately, because caches answer some kinds while the disk hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Call {
     Metadata,
@@ -63,7 +63,7 @@ struct State {
 struct Running {
     /// How many of the running calls began in each tick.
     begun: BTreeMap<u64, usize>,
-    /// When a transfer last ended. A transfer may take any time as long as others end.
+    /// The tick in which a transfer last ended. A transfer may take any time as long as others keep ending.
     progress: u64,
 }
 
@@ -72,7 +72,7 @@ impl Health {
         self.0.lock().now += 1;
     }
 
-    /// Runs system calls on the drive.
+    /// Runs system calls on the drive, and records them as running, so that a hang is noticed.
     pub(crate) fn watch<T>(&self, call: Call, run: impl FnOnce() -> Result<T>) -> Result<T> {
         let mut state = self.0.lock();
         let begun = state.now;
@@ -90,7 +90,7 @@ impl Health {
         result
     }
 
-    /// Runs a call that only a live mount answers.
+    /// Runs a call that only a live mount answers. Its result decides whether the drive is unreachable.
     pub(crate) fn probe<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
         let result = self.watch(Call::Metadata, run);
         let mut state = self.0.lock();
@@ -101,7 +101,7 @@ impl Health {
         result
     }
 
-    /// Runs an ioctl that a live mount may refuse too, so that only its success says anything.
+    /// Runs an ioctl that a live mount may refuse too. A success marks the drive reachable, and a failure changes nothing.
     pub(crate) fn ask<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
         self.watch(Call::Metadata, run).inspect(|_| self.0.lock().is_unreachable = false)
     }

@@ -19,7 +19,7 @@ pub struct Completion<B> {
     pub id: u64,
     /// For each key, whether it was put, loaded, found, deleted or touched.
     pub results: Vec<bool>,
-    /// The request's buffers. That of a miss may have been partly overwritten.
+    /// The request's buffers. The buffer of a miss may have been partly overwritten.
     pub buffers: Vec<B>,
     /// The first failure other than a plain miss, for a log.
     pub error: Option<Error>,
@@ -45,7 +45,7 @@ pub(crate) type Deliver<B> = Box<dyn FnOnce(Report<B>) + Send>;
 pub(crate) trait Dispatch<B>: Send + Sync {
     fn sites(&self) -> Vec<Site>;
     fn hints(&self) -> &Hints;
-    /// Every key gets an answer or is abandoned. There is at least one.
+    /// Starts `step` for `keys`, which is not empty, on a drive. Every key later gets an answer or is abandoned.
     fn dispatch(&self, drive: usize, step: Step, keys: Vec<Key<B>>);
 }
 
@@ -65,14 +65,14 @@ pub(crate) struct Job<B> {
 
 struct State<B> {
     keys: Vec<KeyState<B>>,
-    /// The rounds begun, and the answers that the last of them lacks.
+    /// The number of rounds begun, and the number of answers that the current round still waits for.
     rounds: usize,
     pending: usize,
     deliver: Option<Deliver<B>>,
 }
 
 struct KeyState<B> {
-    /// One for each drive.
+    /// Each drive's answer for this key.
     answers: Vec<Answer>,
     buffer: Option<B>,
     /// Whether a thread has taken the buffer for a system call.
@@ -113,7 +113,7 @@ impl<B> Job<B> {
             let asked: Vec<_> = if round.asks_all {
                 candidates.collect()
             } else {
-                // A new value belongs on its preferred drive.
+                // A put ignores the hint, because a new value belongs on its preferred drive.
                 let hint = self.drives.hints().get(&entry.name).filter(|_| self.kind != Kind::Put);
                 choose(&entry.name, &sites, &key.answers, hint, candidates).into_iter().collect()
             };

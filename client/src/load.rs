@@ -1,6 +1,6 @@
 //! Gets: one thread opens the keys in order, a slice at a time, and the pool reads the slices.
 //!
-//! A slice's records are borrowed from the daemon in one request. Any key that the daemon does not settle is opened by its path.
+//! A slice's records are borrowed from the daemon in one request. A key that is neither lent nor a miss is opened by path.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result};
@@ -22,7 +22,6 @@ use crate::lookup::{look_ahead, metadata, on_file};
 use crate::plan::Answer;
 use crate::sweep::{Share, Sweep};
 
-/// The most keys of a slice.
 const SLICE_KEYS: usize = 32;
 /// Files that are opened by their paths go to the readers after this time, even if their slice is not full.
 const SLICE_TIME: Duration = Duration::from_micros(200);
@@ -53,7 +52,7 @@ pub(crate) fn submit<B: Buffer>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
 /// Opens the keys of one job, in their order.
 struct Opener<'a> {
     drive: &'a Arc<Drive>,
-    /// False once the job's keys are looked up ahead for their paths.
+    /// False once borrowing has failed, and the job's remaining keys are being looked up ahead, to be opened by path.
     may_borrow: bool,
     /// Whether the mount is known to have been alive, so that a missing name is a miss.
     is_probed: bool,
@@ -76,7 +75,7 @@ impl Opener<'_> {
         }
     }
 
-    /// Returns how many of the first keys the daemon has settled, or `None` if it does not lend.
+    /// Borrows records. Returns how many of the first keys were lent or are misses, or `None` if the daemon does not lend.
     fn borrow<B: Buffer>(&mut self, keys: &[Key<B>]) -> Option<usize> {
         let drive = self.drive;
         if keys[0].is_answered() || drive.directory.has_stand_in() {
@@ -145,7 +144,7 @@ fn load<B: Buffer>(drive: &Arc<Drive>, Opened { key, source }: Opened<B>) {
     end(drive, &key, result);
 }
 
-/// The key's file, and whether it has O_DIRECT.
+/// Opens the key's file, and returns it with whether it has O_DIRECT. `None` if there is no such file.
 fn open<B>(drive: &Drive, key: &Key<B>) -> Result<Option<(File, bool)>> {
     if key.is_answered() {
         return Err(abandoned());
@@ -155,7 +154,7 @@ fn open<B>(drive: &Drive, key: &Key<B>) -> Result<Option<(File, bool)>> {
     })
 }
 
-/// Fills the key's buffer, if the file has its length. Returns what was found. `check` runs after the read, and can fail it.
+/// Fills the key's buffer if the file has the same length, and returns the file's attributes. `check` runs after the read.
 fn fill<B: Buffer>(
     drive: &Drive,
     key: &Key<B>,
@@ -184,7 +183,7 @@ fn read<B: Buffer>(drive: &Drive, key: &Key<B>, file: File, is_direct: bool) -> 
     match fill(drive, key, file, is_direct, |_, _| Ok(())) {
         Ok(found) if found.length == key.shape().length as u64 => Ok(Answer::Transferred),
         Ok(found) => Ok(mark_length(drive, key, &found)),
-        // A passthrough file keeps the flags of its open, so fcntl(2) would not do.
+        // Open the file again: a passthrough file keeps the flags of its open, so fcntl(2) could not clear O_DIRECT.
         Err(e) if is_direct && drive.gives_up_direct(&e) => read_by_path(drive, key),
         Err(e) => Err(e),
     }
@@ -194,7 +193,7 @@ fn read_by_path<B: Buffer>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
     open(drive, key)?.map_or(Ok(Answer::Absent), |(file, is_direct)| read(drive, key, file, is_direct))
 }
 
-/// After any failure the key is read by its path, which also tells the daemon of a failed disk.
+/// Reads a lent record. After any failure the key is read by its path, which also tells the daemon of a failed disk.
 fn read_borrowed<B: Buffer>(drive: &Drive, key: &Key<B>, record: File) -> Result<Answer> {
     let is_direct =
         drive.uses_direct(key.shape()) && rustix::fs::fcntl_setfl(&record, OFlags::DIRECT).is_ok();
@@ -203,7 +202,7 @@ fn read_borrowed<B: Buffer>(drive: &Drive, key: &Key<B>, record: File) -> Result
             drive.count_borrowed(key.shape().length);
             Ok(Answer::Transferred)
         }
-        // Lookups know a damaged value by its file on the mount.
+        // Damage is remembered by the attributes of the file on the mount, which is what lookups see, not by the record's.
         Ok(found) => match metadata(drive, key.name())? {
             Some(file) if file.length == found.length => Ok(mark_length(drive, key, &file)),
             _ => read_by_path(drive, key),

@@ -17,7 +17,7 @@ use crate::plan::{Answer, Kind};
 use crate::pool::Pool;
 use crate::sweep::{Share, Sweep};
 
-/// The daemon answers from memory, so one slice is prepared while it works on another, and more would only wait.
+/// Two threads send slices: one prepares while the daemon answers the other from memory. More threads would only wait.
 const SLICES: Share = Share { threads: 2, turn: 1 };
 
 /// A job's deletes are cut into this many slices, or into more if those would have over `MOST_DELETES` keys.
@@ -32,7 +32,7 @@ pub(crate) fn on_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Res
     }
 }
 
-/// This does not count as a use of the key.
+/// The attributes of a key's file, or `None` if there is none. This does not count as a use of the key.
 pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<Facts>> {
     match on_file(drive, || Facts::of(CWD, &drive.directory.file(name)))? {
         Some(file) if file.is_directory => Err(ErrorKind::IsADirectory.into()),
@@ -45,7 +45,7 @@ pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
     let Some(file) = metadata(drive, key.name())? else { return Ok(Answer::Absent) };
     let flaw = drive.damage.flaw(key.name(), &file);
     let is_usable = match key.kind() {
-        // The load finds out.
+        // The load itself will find out whether the value is usable.
         Kind::Get => true,
         Kind::Put => file.length == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
         _ => flaw.is_none(),
@@ -62,7 +62,7 @@ pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     Sweep::start(drive, pool_of(&keys[0]), SLICES, slices, find_in_index);
 }
 
-/// Asks the daemon's index about a slice of a job. What that does not settle is looked up by its path.
+/// Asks the daemon's index about a slice of a job. Keys without a definite answer are then looked up by their paths.
 fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     let mut rest = &keys[..];
     let mut unsettled = Vec::new();
@@ -108,7 +108,7 @@ pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     });
 }
 
-/// A stand-in lacks every key. So a key counts as absent only if the store served before and after the attempt.
+/// Deletes keys. A stand-in lacks every key, so a key counts as absent only if the store served before and after.
 fn delete_from_store<B>(drive: &Drive, keys: &[Key<B>]) -> Result<()> {
     drive.status.require_store()?;
     let mut absent = Vec::new();

@@ -10,7 +10,7 @@ use rustix::event::{EventfdFlags, eventfd};
 /// A queue for the reports of [`Cache::start`](crate::Cache::start). Its descriptor is readable exactly while it has items.
 #[derive(Debug)]
 pub struct Mailbox<T> {
-    /// The last ticket, and the items by their tickets.
+    /// The last ticket that was issued, and the items by their tickets.
     queue: Mutex<(u64, BTreeMap<u64, T>)>,
     eventfd: OwnedFd,
 }

@@ -31,7 +31,7 @@ pub(crate) fn encode(key: &str) -> Result<String> {
     Ok(name)
 }
 
-/// The key of a file name, if it is the name of one.
+/// The key that a file name encodes; `None` if [`encode`] does not produce this name.
 pub(crate) fn decode(name: &str) -> Option<String> {
     if name == EMPTY_KEY {
         return Some(String::new());

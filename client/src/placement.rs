@@ -30,8 +30,8 @@ impl Site {
     }
 }
 
-/// Mixes their paths into the identities of drives that are copies of one store. With equal identities, one of
-/// them would get all their keys.
+/// Gives drives that are copies of one store distinct identities, by hashing their paths in. With equal identities, one of
+/// these drives would get all their keys.
 pub(crate) fn separate_copies<'a>(sites: &mut [Site], path_of: impl Fn(usize) -> &'a Path) {
     let is_shared = |identity| sites.iter().filter(|site| site.identity == identity).count() > 1;
     let copies: Vec<usize> = (0..sites.len()).filter(|&index| is_shared(sites[index].identity)).collect();
@@ -50,7 +50,7 @@ impl Hints {
         Hints((0..if drives > 1 { HINTS } else { 0 }).map(|_| AtomicU32::new(0)).collect())
     }
 
-    /// The name's entry, and the tag that marks it as this name's. No tag is 0.
+    /// The table's entry for a name, and the tag that marks the entry as this name's. A tag is never 0.
     fn entry(&self, name: &str) -> Option<(&AtomicU32, u32)> {
         let hash = xxh3_64(name.as_bytes());
         Some((self.0.get(hash as usize % HINTS)?, (hash >> 48) as u32 | 1))
@@ -69,8 +69,8 @@ impl Hints {
     }
 }
 
-/// The best of the `candidates`: a drive that is ready, then one that has the key's value or file, then the `hint`, then
-/// by the hash.
+/// The best of the `candidates`. The criteria are, in this order: the drive is ready, has the key's value, has a damaged
+/// file for it, is the `hint`, and has the highest rendezvous score.
 pub(crate) fn choose(
     name: &str,
     sites: &[Site],

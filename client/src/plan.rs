@@ -12,7 +12,7 @@ pub(crate) enum Kind {
     BackgroundContains,
     Delete,
     Touch,
-    /// For so many seconds. 0 releases.
+    /// Retains the keys for this many seconds. 0 releases them.
     Retain(u32),
 }
 
@@ -40,7 +40,7 @@ pub(crate) enum Answer {
     Done,
     /// The value was read or written.
     Transferred,
-    /// The drive is not asked about this key again.
+    /// The drive has failed for this key, and is not asked about it again.
     Failed,
     /// A removal refused the put, so no other drive may take it.
     Fenced,

@@ -1,7 +1,7 @@
 //! Puts: the pool writes the values, and one thread publishes them in order.
 //!
-//! On a mount the pool creates unnamed files, and one ioctl links several. Without those the one thread also creates the files,
-//! under temporary names, and renames each.
+//! On a mount the pool creates unnamed files (O_TMPFILE), and one ioctl links several. Where that is unsupported, the
+//! publishing thread also creates the files, under temporary names, and renames each.
 
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Result};
@@ -25,7 +25,7 @@ use crate::unnamed::{self, Unnamed};
 
 /// The daemon discards staged values beyond its quota, so one writer stages at most the quota divided by this.
 const WRITERS_PER_QUOTA: u64 = 8;
-/// So many written files are linked by one ioctl, if that many are on their way.
+/// Written files are collected until there are this many, and are then linked by one ioctl.
 const LINKS_AT_ONCE: usize = 16;
 /// How long a written file waits for others. A daemon that hands its mount over holds new files back until the open ones are closed.
 const LINK_WAIT: Duration = Duration::from_millis(50);
@@ -35,7 +35,7 @@ pub(crate) struct PutQueue<B>(Sender<Vec<Key<B>>>);
 
 struct Put<B> {
     key: Key<B>,
-    /// `None` in a plain directory.
+    /// The tenant's epoch in which the put may be published. `None` in a plain directory.
     epoch: Option<u64>,
     attempt: Attempt,
 }
@@ -44,11 +44,11 @@ struct Put<B> {
 enum Attempt {
     First,
     Second,
-    /// The replacement of a pinned value has twice found no room, which may be for the tenant's limit on pins.
+    /// A third attempt, without the replaced value's pin: two failed for the quota, maybe for the tenant's limit on pins.
     WithoutPin,
 }
 
-/// The file of a put.
+/// The file to which a put writes its value before it is published.
 enum Staged {
     /// The key has a usable value already.
     Nothing,
@@ -62,7 +62,7 @@ enum Staged {
 /// Whether the drive takes unnamed files.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Support {
-    /// Each put tries, on the writer's own thread. The daemon may be replaced by a newer one at any time.
+    /// Each put tries an unnamed file, on the publishing thread, since a newer daemon may take over at any time.
     Unknown,
     Seen,
     /// The ioctl was refused.
@@ -96,9 +96,9 @@ impl<B: Buffer> PutQueue<B> {
 struct Writer<B> {
     drive: Arc<Drive>,
     support: Support,
-    /// The puts that the pool has, oldest first.
+    /// The puts whose values the pool is writing, oldest first.
     begun: VecDeque<(Put<B>, Receiver<Written>)>,
-    /// Older puts of one epoch, whose unnamed files wait for their link, and until when.
+    /// Written puts of one epoch, whose unnamed files wait to be linked, until `link_by` at the latest.
     written: Vec<(Put<B>, Unnamed)>,
     link_by: Instant,
     /// Puts that failed, and get another attempt with nothing else in flight.
@@ -122,7 +122,7 @@ impl<B: Buffer> Writer<B> {
         self.begun.is_empty() && self.written.is_empty()
     }
 
-    /// Takes the next step towards the end of the puts in flight.
+    /// Collects the oldest put from the pool, or links the written files if the pool has no put left.
     fn advance(&mut self) {
         if self.begun.is_empty() { self.link() } else { self.collect_oldest(true) }
     }
@@ -137,7 +137,7 @@ impl<B: Buffer> Writer<B> {
         if let Some(text) = self.drive.directory.description.get()
             && let Ok(None) = metadata(&self.drive, DESCRIPTION)
         {
-            // The puts meet and report the same failure.
+            // Ignore a failure: the puts will meet and report the same one.
             let _ = self
                 .drive
                 .health
@@ -176,7 +176,7 @@ impl<B: Buffer> Writer<B> {
         // The budget always admits a put when none is in flight.
         let mut has_waited = false;
         while !self.drive.budget.try_begin_put(put.key.shape().length) {
-            // Only a link frees bytes. With half of the puts left, the disk stays busy meanwhile.
+            // Only a link frees bytes of the budget. Link once half the puts are written, so the rest keep the disk busy.
             if self.begun.is_empty() || has_waited && self.written.len() >= self.begun.len() {
                 self.link();
                 has_waited = false;
@@ -237,7 +237,7 @@ impl<B: Buffer> Writer<B> {
             }
             Ok(Staged::Nothing) => {
                 self.link();
-                // The use keeps the start of a prompt from being older than the end that is put now.
+                // Count a use, or the existing start of a prompt would be older for eviction than the end that is put now.
                 count_use(&self.drive, put.key.name(), Expiry::Kept)
                     .and_then(|is_there| is_there.then_some(Answer::Done).ok_or(ErrorKind::NotFound.into()))
             }
@@ -292,7 +292,7 @@ impl<B: Buffer> Writer<B> {
                     self.drive.count_transfer(Call::Write, put.key.shape().length, is_direct);
                     Ok(Answer::Transferred)
                 }
-                // Another writer was first.
+                // Another writer has put the key first.
                 Err(Errno::EXIST) => Ok(Answer::Done),
                 Err(e) => Err(e.into()),
             };
@@ -320,7 +320,7 @@ impl<B: Buffer> Writer<B> {
                 format!("{target:?} was replaced and is no longer pinned, because the new value exceeds the tenant's limit for pins")
             });
         }
-        // A get has reported the damage that it found.
+        // If a get found the damage, it has already reported it.
         if replaces && !self.drive.damage.has(key.name()) {
             self.drive.report_damage(key.name(), || {
                 format!("had another length, and was replaced by a value of {length} bytes")
@@ -363,7 +363,7 @@ impl<B: Buffer> Writer<B> {
         status.is_ok_and(|status| status.is_removing || status.epoch != put.epoch)
     }
 
-    /// After a removal the job's other keys would fail too, during one each after the fence's wait.
+    /// Fails all the job's puts on this drive after a removal. Each would fail anyway, maybe after waiting at the fence.
     fn fence(&self, key: &Key<B>) {
         let cause = Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile");
         key.abandon_all(Answer::Fenced, cannot("store", &self.drive.directory.file(key.name()), cause));
@@ -381,7 +381,7 @@ fn create<B>(drive: &Drive, key: &Key<B>, may_be_unnamed: bool) -> Result<Staged
     };
     let wants_direct = drive.uses_direct(key.shape());
     drive.health.watch(Call::Metadata, || {
-        // A link replaces nothing.
+        // A link cannot replace an existing file, so a replacement needs a rename.
         if may_be_unnamed
             && !replaces
             && let Some(file) = Unnamed::create(&drive.directory, wants_direct)?
@@ -410,7 +410,7 @@ fn write<B: Buffer>(drive: &Drive, key: &Key<B>, epoch: Option<u64>, staged: Sta
     (is_direct, written)
 }
 
-/// The kernel repeats a rename that got ESTALE, and gets ENOENT because the daemon has discarded the file.
+/// Whether a removal may have caused an error. ENOENT counts: the kernel retries after ESTALE, when the file is gone.
 fn may_be_removal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::StaleNetworkFileHandle | ErrorKind::ResourceBusy | ErrorKind::NotFound)
 }

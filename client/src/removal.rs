@@ -61,7 +61,7 @@ fn timed_out(request: &Value) -> Error {
     Error::new(ErrorKind::TimedOut, cause)
 }
 
-/// The stores that have not acknowledged a request.
+/// The names of the stores that have not acknowledged a request, for a message.
 fn awaited(request: &Value) -> String {
     let name = |target: &Value| {
         let storage = target["storage"].as_str().unwrap_or_default();
@@ -73,7 +73,7 @@ fn awaited(request: &Value) -> String {
     if names.is_empty() { "this host".to_owned() } else { names.join(", ") }
 }
 
-/// `latest` gets the daemon's last reply about the request.
+/// Requests a removal on one drive and waits for it. `latest` gets the daemon's last reply about the request.
 fn remove_all(
     drive: &Drive,
     latest: &Mutex<Value>,
@@ -87,7 +87,7 @@ fn remove_all(
     let mut request = command(tenant, &format!("remove-all tenant={}{mode}\n", tenant.status()?.0))?;
     let query = format!("query generation={}\n", request["generation"]);
     let mut pause = FIRST_PAUSE;
-    // The command's second reply would not do: it speaks of this host, and a fleet has others.
+    // Poll the request, because the command's second reply covers only this host, and a fleet has others.
     loop {
         latest.lock().clone_from(&request);
         match request["state"].as_str() {

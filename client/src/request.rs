@@ -34,10 +34,11 @@ pub enum Operation<B> {
     Delete,
     /// Counts a use of each key that is there, without reading it, and postpones its expiry.
     Touch,
-    /// Protects the keys that are there from eviction and expiry for this long, rounded up to at least a second. A later deadline
-    /// stays. If the tenant reaches its limit for pins, that key and those after it fail.
+    /// Protects the existing keys from eviction and expiry for this long, rounded up to whole seconds. A key that is
+    /// already retained for longer keeps its deadline. If the tenant reaches its limit for pins, that key and those after
+    /// it fail.
     Retain(Duration),
-    /// Ends the keys' retentions, but no pin without an end. A result is true if the key is there.
+    /// Ends the keys' retentions, but leaves permanent pins. A result is true if the key exists.
     Release,
 }
 

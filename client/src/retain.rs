@@ -59,7 +59,7 @@ fn send_all<B>(drive: &Drive, mut keys: &[Key<B>], seconds: u32, action: &str) -
             match (error != 0).then(|| Errno::from_raw_os_error(error)) {
                 None => key.answer(Ok(Answer::Done)),
                 Some(Errno::NOENT) => key.answer(Ok(Answer::Absent)),
-                // The limit is no error of the drive.
+                // Reaching the limit for pins does not count as an error of the drive.
                 Some(Errno::DQUOT) => {
                     let why = "the tenant has reached its limit for pins, so this key and those after it are not retained";
                     let error = Error::new(ErrorKind::QuotaExceeded, why);

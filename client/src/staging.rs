@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::buffer;
 use crate::directory::Directory;
 
-/// No key has this name, because it starts with a dot.
+/// The file for the namespace's description. No key has this name, because it starts with a dot.
 pub(crate) const DESCRIPTION: &str = ".description.json";
 const PIN: &str = "user.fencefs.pin";
 const RETAIN: &str = "user.fencefs.retain";
@@ -23,14 +23,14 @@ const TTL: &str = "user.fencefs.ttl";
 /// A file that is deleted when it is dropped, unless it was published.
 pub(crate) struct Temporary {
     path: Option<PathBuf>,
-    /// Closed after the rename or the unlink: the close would publish it as a key of its own.
+    /// Must be closed after the rename or the unlink, since an earlier close would publish it under its temporary name.
     file: File,
     pub(crate) is_direct: bool,
 }
 
 impl Temporary {
     pub(crate) fn create(directory: &Directory, wants_direct: bool) -> Result<Temporary> {
-        // Each `RandomState` has keys of its own, so no other writer gets this name.
+        // Each `RandomState` has its own random seed, so no other writer gets this name.
         let path = directory.file(&format!(".tmp{:016x}", RandomState::new().hash_one(std::process::id())));
         let create = || buffer::open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, wants_direct);
         let (file, is_direct) = match create() {
@@ -40,7 +40,7 @@ impl Temporary {
         Ok(Temporary { path: Some(path), file, is_direct })
     }
 
-    /// The file to write. The daemon publishes it only in `epoch`, which a plain directory does not have.
+    /// Tags the file so that the daemon publishes it only in `epoch`, and returns it. A plain directory has no epoch.
     pub(crate) fn for_epoch(&self, epoch: Option<u64>) -> Result<&File> {
         if let Some(epoch) = epoch {
             rustix::fs::fsetxattr(
@@ -63,8 +63,8 @@ impl Temporary {
         Ok(())
     }
 
-    /// The rename of an open file publishes it, after the daemon has checked the epoch and the quota.
-    /// Returns false if another writer was first.
+    /// Renames the open file to `target`, which publishes it after the daemon has checked the epoch and the quota. Returns
+    /// false if another writer has put the key first.
     pub(crate) fn publish(mut self, target: &Path, replaces: bool) -> Result<bool> {
         let flags = if replaces { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
         let Some(path) = &self.path else { return Ok(false) };
@@ -95,7 +95,6 @@ fn setting(path: &Path, name: &str) -> Option<Vec<u8>> {
     (value[..length] != *b"0").then(|| value[..length].to_vec())
 }
 
-/// Writes the namespace's description.
 pub(crate) fn describe(directory: &Directory, text: &str, epoch: Option<u64>) -> Result<()> {
     let temporary = Temporary::create(directory, false)?;
     temporary.for_epoch(epoch)?.write_all(text.as_bytes())?;

@@ -20,7 +20,7 @@ const NAMES: [(Kind, &str); 5] = [
 #[derive(Default)]
 pub(crate) struct CallCounters {
     in_flight: AtomicUsize,
-    /// Of the jobs that have ended, in the order of `NAMES`.
+    /// The totals of the jobs that have ended, in the order of `NAMES`.
     totals: Mutex<[Totals; NAMES.len()]>,
 }
 

@@ -15,13 +15,13 @@ use crate::error::copy;
 use crate::health::{Call, Health};
 use crate::pool::Pool;
 
-/// In a fleet a request has the time of another host's clock. It is believed only for an epoch that was read this soon.
+/// A fleet's removal has another host's time, which is trusted only if the epoch was read this soon after the put.
 const FLEET_WINDOW: Duration = Duration::from_millis(50);
 
-/// A tenant that the daemon has cleared, deleted and forgotten looks like a new one. That takes longer than this.
+/// A tenant that was cleared, deleted and forgotten looks new. That takes longer than this, so a put this recent is safe.
 const NEW_TENANT_WINDOW: Duration = Duration::from_secs(1);
 
-/// How often misses have the status read, which shows whether they come from a stand-in.
+/// Misses trigger a read of the status at most this often. The status shows whether they come from a stand-in.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a job was submitted.
@@ -37,7 +37,7 @@ impl Submission {
         self.0.elapsed()
     }
 
-    /// The earlier of two readings, in case the clock was set in between.
+    /// The submission's wall-clock time. It is the earlier of two readings, in case the clock was set in between.
     fn wall_time(self) -> SystemTime {
         SystemTime::now().checked_sub(self.elapsed()).map_or(self.1, |time| time.min(self.1))
     }
@@ -59,7 +59,7 @@ struct State {
     /// The last status that was read, and since when its epoch is known.
     known: Option<(Status, Instant)>,
     last_read: Result<()>,
-    /// Questions are numbered. One read answers all that were asked before it began.
+    /// How many reads were requested, and how many of those are answered. One read answers all requests before it began.
     asked: u64,
     answered: u64,
     asked_at: Instant,
@@ -85,7 +85,7 @@ impl StatusReader {
         self.shared.state.lock().known.as_ref().map(|(status, _)| status.clone())
     }
 
-    /// Starts a read.
+    /// Requests a read of the status, without waiting for it.
     pub(crate) fn ask(&self) {
         let mut state = self.shared.state.lock();
         state.asked += 1;
@@ -97,7 +97,7 @@ impl StatusReader {
         }
     }
 
-    /// Starts a read, unless the last one is recent.
+    /// Requests a read of the status, unless the last request is recent.
     pub(crate) fn refresh(&self) {
         if self.shared.state.lock().asked_at.elapsed() >= REFRESH_INTERVAL {
             self.ask();

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use crate::drive::Drive;
 use crate::pool::Pool;
 
-/// How much of its pool a sweep takes.
+/// How many threads of its pool a sweep may use, and for how long at a time.
 #[derive(Clone, Copy)]
 pub(crate) struct Share {
     pub(crate) threads: usize,
-    /// After so many items a thread lets other jobs go first, so that a long job does not hold up a short one.
+    /// After this many items a thread lets other jobs go first, so that a long job does not hold up a short one.
     pub(crate) turn: usize,
 }
 
@@ -66,7 +66,7 @@ impl<T: Send + 'static> Sweep<T> {
         self.items.lock().next()
     }
 
-    /// Each thread recruits two more. Items that need no disk are all visited before many have started.
+    /// Starts up to two more threads, and visits items. If no item needs the disk, the list ends before many threads start.
     pub(crate) fn work(self: &Arc<Self>) {
         let others = self.items.lock().len().saturating_sub(1);
         for _ in 0..others.min(2) {

@@ -25,7 +25,7 @@ pub(crate) enum Expiry {
     Postponed,
 }
 
-/// One thread touches a job's keys in order, as the daemon sees the keys of a load.
+/// One thread touches a job's keys, so that the daemon sees them in order, as it does the keys of a load.
 pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     let own = Arc::clone(drive);
     drive.background.run(move || {
@@ -39,10 +39,10 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
             let result = match found.get(place) {
                 Some(Err(Errno::NOENT)) => Ok(Answer::Absent),
                 Some(Ok(false)) if counts_uses => Ok(Answer::Done),
-                // A new modification time would falsify the value's age, and cost it if the disk then fails a write.
+                // A new modification time would falsify the value's age, and lose the value if the disk then fails a write.
                 Some(Ok(false)) => touch(&own, key, Expiry::Kept),
                 None if own.directory.is_plain() => touch(&own, key, Expiry::Kept),
-                // An older daemon does not tell, so any key may have a time to live.
+                // The key has a time to live, or may have one, since an older daemon does not tell.
                 _ => touch(&own, key, Expiry::Postponed),
             };
             own.answer(key, "touch", result);
@@ -50,8 +50,8 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     });
 }
 
-/// Returns whether the ioctl should count the uses. The first keys stand for all: a later key with a time to
-/// live is also touched by its path, and so counts twice.
+/// Returns whether the ioctl should count the uses, which it does if the first keys have no time to live. A later key that
+/// has one is also touched by its path, and so counts twice.
 fn suits_batches<B>(drive: &Drive, finder: &Finder<'_>, keys: &[Key<B>]) -> bool {
     if keys.iter().any(|key| drive.damage.has(key.name())) {
         return false;
@@ -60,7 +60,7 @@ fn suits_batches<B>(drive: &Drive, finder: &Finder<'_>, keys: &[Key<B>]) -> bool
     first.is_ok_and(|first| first.contains(&Ok(false)) && !first.contains(&Ok(true)))
 }
 
-/// The list ends early if a call fails.
+/// Finds all keys by ioctl, and counts their uses if `counts_uses`. The list ends early if a call fails.
 fn find_all<B>(drive: &Drive, finder: Finder<'_>, keys: &[Key<B>], counts_uses: bool) -> Vec<Found> {
     let mut found = Vec::new();
     while found.len() < keys.len() {
@@ -87,7 +87,7 @@ pub(crate) fn count_use(drive: &Drive, name: &str, expiry: Expiry) -> Result<boo
         Err(Errno::PERM | Errno::ACCESS | Errno::ROFS) => {
             match Finder::open(&drive.directory).and_then(|finder| finder.count_use(name)) {
                 Ok(used) => Ok(used.map(drop)?),
-                // An open is a use too, but also a hit.
+                // As a last resort, open the file. That counts a use too, but also a hit.
                 Err(_) => File::open(&path).map(drop),
             }
         }

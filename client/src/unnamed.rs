@@ -34,7 +34,7 @@ pub(crate) struct Unnamed {
 }
 
 impl Unnamed {
-    /// `None` if the daemon or the kernel is too old.
+    /// Creates an unnamed file in the keys' directory. `None` if the daemon or the kernel is too old.
     pub(crate) fn create(directory: &Directory, wants_direct: bool) -> Result<Option<Unnamed>> {
         let create = || buffer::open(&directory.file(""), OFlags::WRONLY | OFlags::TMPFILE, wants_direct);
         let created = match create() {
@@ -45,7 +45,7 @@ impl Unnamed {
             Err(e) if Errno::from_io_error(&e) == Some(Errno::OPNOTSUPP) => return Ok(None),
             created => created?,
         };
-        // The kernel knows the number, and need not ask the daemon.
+        // The kernel knows the inode number, and need not ask the daemon.
         match rustix::fs::statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO) {
             Err(Errno::NOSYS) => Ok(None),
             found => Ok(Some(Unnamed { inode: found?.stx_ino, file, is_direct })),

@@ -60,7 +60,7 @@ impl<B> Watchdog<B> {
                         jobs.iter()
                             .for_each(|job| job.abandon(index, Answer::Failed, drive.directory.no_answer()));
                     }
-                    // The status shows when the mount is back.
+                    // Keep reading the status, which succeeds once the mount is back.
                     Condition::Unreachable => drive.status.ask(),
                     Condition::Ready | Condition::Failing => {}
                 }

@@ -28,7 +28,7 @@ fn copy_entries(from: &Path, to: &Path) -> io::Result<()> {
             fs::copy(entry.path(), copy)?;
             continue;
         }
-        // Not with its parents: without the volume, the files would go into this container and be lost.
+        // Create no parents: if the volume is missing, the files would go into this container and be lost.
         if !copy.is_dir() {
             fs::create_dir(&copy)?;
         }

@@ -113,8 +113,8 @@ impl Kubernetes {
         })
     }
 
-    /// Makes a change that others may make too, and logs it. If another was first, the caller's next round sees
-    /// whether anything is left to do.
+    /// Makes and logs a change that other processes may make too. A conflict or a missing object is not an error: the
+    /// caller's next round sees whether anything is left to do.
     fn write<T>(&self, action: &str, write: impl Future<Output = kube::Result<T>>) -> Result<()> {
         self.call(action, async {
             match write.await {
@@ -137,7 +137,6 @@ impl Kubernetes {
         self.write(&action, self.volumes().delete(&volume.name, &options))
     }
 
-    /// Removes a finalizer from a volume that is being deleted.
     pub(crate) fn remove_finalizer(&self, volume: &Volume, finalizer: &str) -> Result<()> {
         let others: Vec<_> = volume.waits_for.iter().flatten().filter(|name| *name != finalizer).collect();
         let patch = json!({"metadata": {"resourceVersion": volume.version, "finalizers": others}});
@@ -147,8 +146,8 @@ impl Kubernetes {
 
     /// Writes the size that a claim asks for into its status and its volume, if they have less.
     ///
-    /// The volume waits for a later call, which sees the claim's new status: while the volume is the larger
-    /// one, kubelet expects a filesystem to resize.
+    /// The volume is enlarged only by a later call, which sees the claim's new status. While a volume is larger than its
+    /// claim's status, kubelet expects a filesystem to resize.
     pub(crate) fn confirm_size(&self, volume: &Volume, claim: &BoundClaim) -> Result<()> {
         let options = PatchParams::default();
         let capacity = json!({"capacity": {STORAGE: claim.request}});
@@ -166,7 +165,6 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Adds a warning to a claim's events.
     pub(crate) fn warn(&self, claim: &ObjectReference, driver: &str, reason: &str, why: &str) -> Result<()> {
         let namespace = claim.namespace.as_deref().unwrap_or_default();
         let name = claim.name.as_deref().unwrap_or_default();
@@ -188,14 +186,14 @@ impl Kubernetes {
     }
 }
 
-/// A watch keeps its place if it was throttled or cut off. Any other refusal may be of that very place, and an
-/// unreadable event is a missed change.
+/// Whether a watch must start again from a new list. Throttling and lost connections keep its resourceVersion valid. Any
+/// other refusal may concern that version, and an unreadable event is a missed change.
 fn needs_new_list(error: &(dyn Error + 'static)) -> bool {
     refusal(error).is_some_and(|status| status.code != TOO_MANY_REQUESTS)
         || causes(error).any(|cause| cause.is::<serde_json::Error>())
 }
 
-/// Gives the API's own message, or else the first cause: the errors around that say only that a connection failed.
+/// The error with the API's own message, or else the root cause, since the outer errors say only that a connection failed.
 fn failure(action: &str, error: &(dyn Error + 'static)) -> Status {
     let why = match refusal(error) {
         Some(status) => format!("{} (status {})", status.message.trim(), status.code),

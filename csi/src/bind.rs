@@ -28,7 +28,7 @@ impl BindOptions {
         Self { read_only: has("ro"), no_exec: has("noexec") }
     }
 
-    /// With the restrictions that a bind mount inherits from `source`.
+    /// These options, plus the restrictions that a bind mount inherits from `source`.
     pub(crate) fn inheriting(self, source: &Mount) -> Self {
         let source = Self::of(source);
         Self { read_only: self.read_only || source.read_only, no_exec: self.no_exec || source.no_exec }
@@ -49,7 +49,7 @@ pub(crate) fn attach(id: &VolumeId, directory: &OwnedFd, target: &Path, options:
         || rustix::mount::move_mount(&tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
     let mut attached = attach();
     if attached == Err(Errno::NOENT) {
-        // The kernel has dropped the dead directory's entry and mounts nothing on it.
+        // The kernel has dropped the dentry of the dead mount's directory, and refuses to mount on it.
         log::warn!(
             "the running pod cannot get its volume at {} back after the fencefs mount was replaced: restart that pod",
             target.display()

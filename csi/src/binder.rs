@@ -30,7 +30,7 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 const WANTS_VOLUME: &str = "volume.kubernetes.io/storage-provisioner";
 /// The old way to name a claim's class. Kubernetes still prefers it to `storageClassName`.
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// The nodes' provisioners add this finalizer, and none of them may be left to remove it.
+/// The nodes' provisioners add this finalizer. The binder removes it, since no such provisioner may be running any more.
 const NODES_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 pub(crate) struct Binder {
@@ -120,7 +120,7 @@ impl Binder {
         }
     }
 
-    /// Adds a warning to a claim's events, unless they have it already.
+    /// Adds a warning to a claim's events, unless the same one was added within `EVENT_INTERVAL`.
     fn warn(&mut self, claim: &ObjectReference, reason: &str, why: &str) -> Result<()> {
         let report = (claim.uid.clone().unwrap_or_default(), why.to_owned());
         if !self.reported.contains_key(&report) {
@@ -151,7 +151,7 @@ impl Binder {
     }
 }
 
-/// A misspelt value of `shared` counts too, so that the class's claims get an event that names it.
+/// Keeps only shared classes. A misspelt value of `shared` counts too, so that the claims get an event that names it.
 fn if_shared(class: StorageClass) -> Option<StorageClass> {
     (class.parameters.as_ref()?.get(SHARED)? != "false").then_some(class)
 }

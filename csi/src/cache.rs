@@ -33,7 +33,7 @@ impl Tenant {
         if self.evict.as_deref() == Some("never") { self.quota_bytes } else { self.reserve_bytes }
     }
 
-    /// Why the tenant refuses writes until an operator acts.
+    /// A message if the tenant refuses writes until an operator acts, because its removal keeps failing.
     pub(crate) fn fault(&self) -> Option<String> {
         (self.state == "failed")
             .then(|| format!("a removal of {} keeps failing: see `fencefs requests`", self.name))
@@ -53,13 +53,13 @@ pub(crate) struct StoreStatus {
 }
 
 impl StoreStatus {
-    /// Why no volume of this node takes values until an operator acts.
+    /// A message if the store's disk has failed, so that no volume of this node takes values until an operator acts.
     pub(crate) fn fault(&self) -> Option<String> {
         let what = self.outage().unwrap_or("the disk of the node's fencefs store has failed");
         (self.state == "disk_failed").then(|| format!("{what}: see `fencefs status`"))
     }
 
-    /// Why a stand-in serves, unless that is only for the opening of the store.
+    /// Why a stand-in serves in place of the store. `None` if none does, or if the store is merely being opened.
     fn outage(&self) -> Option<&'static str> {
         self.missing_drive.as_ref()?;
         Some(match self.stand_in_cause.as_deref() {
@@ -76,17 +76,17 @@ impl StoreStatus {
 pub(crate) struct Cache {
     root: OwnedFd,
     pub(crate) mount: Mount,
-    /// As it was at opening.
+    /// The store's status at the time when the mount was opened.
     pub(crate) status: StoreStatus,
 }
 
 impl Cache {
-    /// Waits for a store that is being opened.
+    /// Opens the mount, and waits if its store is still being opened.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         Self::open_at_once(path)?.wait_for_store()
     }
 
-    /// Replaces a stand-in's status, whose sizes say nothing of the store that is being opened.
+    /// Waits for a store that is being opened, and reads its status, since the stand-in's sizes are not the store's.
     pub(crate) fn wait_for_store(mut self) -> Result<Self> {
         if self.status.state == "opening" {
             self.status = send(&self.root, "status")?.reply()?;
@@ -105,7 +105,7 @@ impl Cache {
         let mount = MountTable::read()?.store_at(path).cloned().ok_or_else(absent)?;
         let root = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
             .map_err(|e| os_error(format!("cannot open {at}"), e))?;
-        // A view of one tenant has keys at its root, not tenants.
+        // Only a mount with `--tenant` has `by-key` at its root. Such a mount has keys there, not tenants.
         if rustix::fs::statat(&root, ".fencefs/by-key", AtFlags::empty()).is_ok() {
             return Err(absent());
         }
@@ -148,7 +148,7 @@ impl Cache {
         let configured = self.configure(id, quota_bytes, parameters);
         match &configured {
             Ok(()) => log::info!("created {id} with a quota of {quota_bytes} bytes"),
-            // The caller retries these. After any other error it forgets the volume.
+            // The caller retries after these errors. After any other it forgets the volume, so the tenant is removed.
             Err(e) if matches!(e.code(), Code::Unavailable | Code::Aborted) => {}
             Err(_) => self.remove_empty(id)?,
         }
@@ -190,14 +190,14 @@ impl Cache {
         if tenant.state != "ready" {
             return Err(Status::aborted(format!("a removal of {id} is in progress")));
         }
-        // In a fleet, one node's removal empties a shared claim on all. The others need no request of their own.
+        // In a fleet, one node's removal empties a shared claim on all nodes. The others need no removal of their own.
         if id.is_shared() && self.remove_empty(id).is_ok() {
             log::info!("deleted {id}, which was empty");
             return Ok(());
         }
         // Otherwise the removal would make the tenant's directories again, and the tenant would never be empty.
         self.set_keeps_directories(id, false)?;
-        // No `id=`: a later volume of the same name would be answered with this request, and keep its values.
+        // No `id=`: the removal of a later volume of the same name would match this request, and delete nothing.
         let command = format!("remove-all tenant={id}");
         let mut exchange = send(&self.root, &command)?;
         let _accepted: IgnoredAny = exchange.reply()?;
@@ -232,7 +232,7 @@ impl Cache {
     }
 }
 
-/// Unlike the control file, this one answers while the store is being opened. So pods with existing volumes can start then.
+/// Reads `.fencefs/status`, which unlike the control file answers while the store opens, so that pods can start then.
 fn read_status(root: &OwnedFd) -> Result<StoreStatus> {
     let failed = |e: std::io::Error| {
         Status::unavailable(format!("cannot read .fencefs/status: {e} (is the daemon running?)"))

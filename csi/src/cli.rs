@@ -118,7 +118,7 @@ struct NodeDrive {
 const STAY_INTERVAL: Duration = Duration::from_secs(10);
 
 impl NodeDrive {
-    /// A container that exits makes its pod unready, so a missing drive would stop a rollout.
+    /// With `--stay` a failure is only logged, since an exit would make the pod unready and so stop a rollout.
     fn prepare(&self, may_fail: bool) -> Result<()> {
         let mut failures = LastingFailures::default();
         loop {
@@ -187,8 +187,8 @@ struct Serve {
     node_root: PathBuf,
 }
 
-/// The words of `FENCEFS_CSI_COMMAND` replace the arguments. The chart gives the commands that 0.5.0 lacks in
-/// this way, beside arguments with which 0.5.0 does nothing, if it cannot tell an image's version.
+/// Parses the arguments, or instead the words of `FENCEFS_CSI_COMMAND` if that is set. If the chart cannot tell an image's
+/// version, it passes newer commands this way, beside arguments with which version 0.5.0 does nothing.
 fn parse_command_line() -> CommandLine {
     match std::env::var("FENCEFS_CSI_COMMAND") {
         Ok(words) => CommandLine::parse_from(["fencefs-csi"].into_iter().chain(words.split_whitespace())),
@@ -205,7 +205,7 @@ fn parse_endpoint(text: &str) -> std::result::Result<PathBuf, &'static str> {
     path.is_absolute().then(|| path.to_owned()).ok_or("expected a Unix socket such as unix:///csi/csi.sock")
 }
 
-/// Both names become part of a node label.
+/// Parses the driver's or the node's name. Both become part of a node label, and so must follow its syntax.
 fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
     let alphanumeric = |c: char| c.is_ascii_alphanumeric();
     let is_valid = text.len() <= 63
@@ -290,7 +290,7 @@ fn bind_claims(driver_name: String, kubeconfig: Option<&Path>) -> Result<()> {
 }
 
 fn start(args: Serve) -> Result<()> {
-    // Access to the socket is access to every volume.
+    // Keep the socket private, because access to it is access to every volume.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     if let Some(drive) = &args.drive
         && let Err(e) = drive.remember(&args.endpoint)
@@ -319,7 +319,7 @@ fn start(args: Serve) -> Result<()> {
         thread::Builder::new().name("cpu-weight".into()).spawn(keep).map_err(failed)?;
     }
     let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
-    // A call may be waiting for a hung daemon. Its caller repeats it with the next driver.
+    // A call may be waiting for a hung daemon, so do not wait for it. Its caller repeats it with the next driver.
     leave_running(runtime);
     served.map_err(failed)
 }

@@ -69,7 +69,7 @@ async fn send(client: Client, request: Request<Body>) -> kube::Result<Response<B
     in_time(client.send(request)).await
 }
 
-/// Fails a call that takes too long, with its retries.
+/// Fails a call that, including its retries, takes longer than `ANSWER_TIME`.
 pub(crate) async fn in_time<T>(call: impl Future<Output = kube::Result<T>>) -> kube::Result<T> {
     tokio::time::timeout(ANSWER_TIME, call).await.map_err(|_| {
         kube::Error::Service(format!("the Kubernetes API was silent or too busy for {ANSWER_TIME:?}").into())

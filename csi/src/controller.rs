@@ -97,7 +97,7 @@ pub(crate) fn validate(
     Ok(csi::ValidateVolumeCapabilitiesResponse { confirmed, message })
 }
 
-/// The token is the ID at which the next page starts, so it survives deletions between pages.
+/// Serves `ListVolumes`. The page token is the ID at which the next page starts, so it survives deletions between pages.
 pub(crate) fn list(driver: &Driver, request: csi::ListVolumesRequest) -> Result<csi::ListVolumesResponse> {
     let page_size = match usize::try_from(request.max_entries) {
         Ok(0) => usize::MAX,
@@ -119,14 +119,14 @@ pub(crate) fn list(driver: &Driver, request: csi::ListVolumesRequest) -> Result<
     Ok(csi::ListVolumesResponse { entries, next_token })
 }
 
-/// Quotas may add up to more than the store, because it evicts. Only reserves take capacity away.
+/// Serves `GetCapacity`. Quotas may add up to more than the store, because it evicts. Only reserves take capacity away.
 pub(crate) fn capacity(
     driver: &Driver,
     request: csi::GetCapacityRequest,
 ) -> Result<csi::GetCapacityResponse> {
     // An error here would look like a full disk to the scheduler. `create` reports bad parameters, in the claim's events.
     if request.parameters.get(SHARED).is_some_and(|value| value != "false") {
-        // A shared claim may be larger than a node's store. For any smaller figure, no provisioner would take it or say why.
+        // A shared claim may exceed a node's store. With a smaller figure, provisioners would silently skip such a claim.
         Cache::open(&driver.mountpoint)?;
         return Ok(csi::GetCapacityResponse { available_capacity: i64::MAX });
     }

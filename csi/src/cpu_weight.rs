@@ -1,4 +1,4 @@
-//! Gives the daemon's pod the CPU weight of the request that the reservation's pod makes for it.
+//! Raises the CPU weight of the daemon's pod to match the CPU request that a separate pod, the *reservation*, makes for it.
 //!
 //! Only the pod's own cgroup changes. The weight of its parent, the cgroup of all Burstable pods, already counts
 //! the reservation's request. The driver does this work, because a second container could make the daemon's pod
@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 6;
 const CGROUPS: &str = "sys/fs/cgroup";
 /// kubelet makes a link here to each container's log, NAMESPACE_POD_UID/CONTAINER/N.log. The logs themselves are not mounted.
 const LOG_LINKS: &str = "var/log/containers";
-/// The logs, which the manifests of 0.7.0 mount instead.
+/// The directory of the logs themselves, which the manifests of 0.7.0 mount instead of `LOG_LINKS`.
 const POD_LOGS: &str = "var/log/pods";
 const DAEMON_CONTAINER: &str = "fencefs";
 
@@ -47,7 +47,7 @@ fn repeat(mut round: impl FnMut() -> Vec<Result<()>>) -> ! {
     }
 }
 
-/// Returns the cgroups of the daemon's pods. `known` keeps those of the whole namespace, by their pods' logs.
+/// Returns the cgroups of the daemon's pods. `known` caches the cgroup of each pod in the namespace, by its log directory.
 fn find_daemons(node: &Path, namespace: &str, known: &mut HashMap<PathBuf, PathBuf>) -> Result<Vec<PathBuf>> {
     known.retain(|_, cgroup| cgroup.exists());
     let containers = container_logs(node);
@@ -84,7 +84,7 @@ fn uid_in<'a>(namespace: &str, logs: &'a Path) -> Option<&'a str> {
     name_and_uid.rsplit('_').next()
 }
 
-/// Searches by name, because /proc/self/cgroup lacks the path if the container has a cgroup namespace.
+/// Finds a pod's cgroup by name, because /proc/self/cgroup lacks the path if the container has a cgroup namespace.
 fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
     let cgroupfs_name = format!("pod{uid}");
     let systemd_suffix = format!("-pod{}.slice", uid.replace('-', "_"));
@@ -101,13 +101,13 @@ fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
     Err(Status::not_found(format!("found no cgroup of the pod {uid} in {}", cgroups.display())))
 }
 
-/// Ignores errors, since directories may vanish during the search.
+/// The subdirectories of a directory. Errors are ignored, since directories may vanish during the search.
 fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
-/// Converts the request as kubelet does for a pod.
+/// Raises a pod's cgroup to the CPU weight that kubelet would compute for a request of `millicores`.
 fn raise(pod: &Path, millicores: u64) -> Result<()> {
     let shares = (millicores.saturating_mul(1024) / 1000).clamp(2, 262_144);
     let v1_file = pod.join("cpu.shares");

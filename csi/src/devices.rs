@@ -83,7 +83,7 @@ impl Device {
         };
         let is_own = |found: &Signature| {
             let label = found.label.as_deref().unwrap_or_default();
-            // An array's name begins with a host's.
+            // The label of a RAID member is `HOST:NAME`.
             let name = if kind == MEMBER { label.rsplit(':').next() } else { Some(label) };
             found.r#type == kind && name == Some(LABEL)
         };
@@ -99,7 +99,7 @@ impl Device {
         Ok(!found.signatures.is_empty())
     }
 
-    /// `wipefs` lists nothing for a device that it cannot read. The exclusive open fails if the kernel uses the device.
+    /// Checks that the device is readable and not in use (O_EXCL), since `wipefs` lists nothing for an unreadable device.
     fn read_ends(&self) -> io::Result<()> {
         let mut device = File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path)?;
         let length = device.seek(SeekFrom::End(0))?;
@@ -119,7 +119,7 @@ impl Device {
     }
 }
 
-/// The device with the filesystem, if it is there without any action: the only one, or the running array of several.
+/// The device that should hold the filesystem: the only one, or the array of several if that is already running.
 pub(crate) fn running(devices: &[Device]) -> Option<Device> {
     if let [only] = devices {
         return Some(only.clone());

@@ -28,7 +28,7 @@ const DAEMON_WAIT: Duration = Duration::from_secs(1);
 
 /// Succeeds once a drive is mounted at `directory`. With `devices`, it mounts them there, and formats them if they are blank.
 ///
-/// A mountpoint on the drive would go missing with it. So it can be in `mount_parent` instead, where the drive is then bound too.
+/// A mountpoint on the drive would vanish with it. So it can be in `mount_parent`, where the drive is then bound too.
 pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
     enter_node()?;
     let _turn = mount_parent.map(wait_for_turn).transpose()?;
@@ -47,7 +47,7 @@ pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Optio
     prepared
 }
 
-/// The daemon's pod and the driver's both prepare the drive, and only one may format it.
+/// Locks `mount_parent`, because the daemon's pod and the driver's both prepare the drive, and only one may format it.
 fn wait_for_turn(mount_parent: &Path) -> Result<File> {
     let failed = |e| os_error(format!("cannot lock {}", mount_parent.display()), e);
     fs::create_dir_all(mount_parent).map_err(failed)?;
@@ -136,7 +136,7 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
     Ok(())
 }
 
-/// Fails if the store may be on a drive that is not mounted. `has_own_drive` says that one belongs at
+/// Fails if the store may be on a drive that is not mounted. `has_own_drive` says that a drive should be mounted at
 /// `directory`. Otherwise only the node's fstab can tell.
 pub(crate) fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
     let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
@@ -184,7 +184,7 @@ fn mounted_at(directory: &Path) -> Result<Option<u64>> {
     MountTable::read()?.at(&directory).map(|_| device_of(&directory)).transpose()
 }
 
-/// None for a directory that does not exist.
+/// The names in a directory. The list is empty if the directory does not exist.
 fn names_in(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
     let entries = unless_missing(fs::read_dir(directory))?;
     entries.into_iter().flatten().map(|entry| Ok(entry?.file_name())).collect()
@@ -215,7 +215,7 @@ fn wait_for_daemon(store: &Path, mountpoint: &Path) -> io::Result<Option<File>> 
     Ok(lock)
 }
 
-/// The lock file shows that the directory is a store, so it goes last.
+/// Deletes a store. Its lock file shows that the directory is a store, so that file is deleted last.
 fn delete_store(store: &Path) -> io::Result<()> {
     let mut names = names_in(store)?;
     names.sort_by_key(|name| name == LOCK);
@@ -228,7 +228,7 @@ fn delete_store(store: &Path) -> io::Result<()> {
     unless_missing(fs::remove_dir(store)).map(drop)
 }
 
-/// A directory that holds other files stays.
+/// Unmounts the drive's bind mount in `parent`, and deletes `parent` unless it holds other files.
 fn delete_mount_parent(parent: &Path) -> io::Result<()> {
     let bound = parent.join(DRIVE);
     unbind(&bound)?;
@@ -241,7 +241,7 @@ fn delete_mount_parent(parent: &Path) -> io::Result<()> {
 
 fn delete_mountpoint(mountpoint: &Path) -> io::Result<()> {
     let Some(directory) = unless_missing(File::open(mountpoint))? else { return Ok(()) };
-    // The daemon has sealed it, if its filesystem has the flag.
+    // The daemon has made the mountpoint immutable, if its filesystem has that flag.
     if let Ok(flags) = rustix::fs::ioctl_getflags(&directory) {
         rustix::fs::ioctl_setflags(&directory, flags - IFlags::IMMUTABLE)?;
     }

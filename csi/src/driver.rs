@@ -17,7 +17,7 @@ pub(crate) struct Driver {
     pub(crate) mountpoint: PathBuf,
     pub(crate) max_inline_bytes: u64,
     pub(crate) locks: VolumeLocks,
-    /// Has the shared claims checked before their next turn.
+    /// Ring it to have the shared claims checked now, rather than after the interval.
     pub(crate) shared_claims_due: Bell,
 }
 
@@ -39,7 +39,7 @@ impl Driver {
 pub(crate) struct VolumeLocks(Mutex<HashSet<String>>);
 
 impl VolumeLocks {
-    /// `ABORTED` while another operation holds the volume, even one whose caller has given up.
+    /// Fails with `ABORTED` while another operation has the volume locked, even one whose caller has given up.
     pub(crate) fn try_lock(&self, id: &VolumeId) -> Result<VolumeGuard<'_>> {
         let stem = id.stem().to_owned();
         if !self.0.lock().insert(stem.clone()) {
@@ -73,7 +73,7 @@ impl Bell {
         self.changed.notify_one();
     }
 
-    /// Returns early if the bell has rung since the last call.
+    /// Waits at most `most` for a ring. Returns at once if the bell has rung since the last call.
     pub(crate) fn wait(&self, most: Duration) {
         let mut has_rung = self.has_rung.lock();
         self.changed.wait_while_for(&mut has_rung, |has_rung| !*has_rung, most);
@@ -81,7 +81,7 @@ impl Bell {
     }
 }
 
-/// CSI counts in signed integers.
+/// Converts a count to the signed integer that CSI uses, saturating.
 pub(crate) fn signed(count: u64) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }

@@ -26,7 +26,7 @@ pub(crate) fn missing(field: &str) -> Status {
     Status::invalid_argument(format!("{field} is required"))
 }
 
-/// A string field that must not be empty.
+/// Returns a string field's value, or `INVALID_ARGUMENT` if it is empty.
 pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     if value.is_empty() { Err(missing(field)) } else { Ok(value) }
 }
@@ -35,7 +35,7 @@ pub(crate) fn no_such_volume(id: impl Display) -> Status {
     Status::not_found(format!("there is no volume {id} on this node"))
 }
 
-/// The failures of a background job's last round, so that one that lasts is logged once.
+/// The failures of a background job's last round, kept so that a lasting failure is logged only once.
 #[derive(Default)]
 pub(crate) struct LastingFailures(HashSet<String>);
 

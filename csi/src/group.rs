@@ -1,8 +1,8 @@
 //! A pod's `fsGroup`. kubelet leaves it to the driver, which opens every directory of the volume to the group. Keys keep their
 //! group and mode, so that a pod's start does not write to millions of files.
 //!
-//! The mount keeps new directories open to the group, and remembers in an attribute that all are. So the driver walks a volume only
-//! for another group, or after a program has closed a directory.
+//! The mount keeps new directories open to the group, and records in an attribute (`all`) that every directory is. So the
+//! driver walks a volume only for another group, or after a program has taken the group's access to a directory away.
 
 use std::os::fd::OwnedFd;
 
@@ -14,10 +14,10 @@ use crate::volume_id::VolumeId;
 
 const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
 
-/// Only a failure at `top` is an error: other pods and eviction change the tree meanwhile.
+/// Opens a volume's directories to `group`. Only a failure at `top` is an error, since pods and eviction change the tree.
 pub(crate) fn grant(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
     grant_one(top, group).map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
-    // A change of `top` has withdrawn `all`.
+    // If `grant_one` has changed `top`, the mount has already reset the attribute from `all`.
     let mut state = [0; 3];
     if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES, &mut state).is_ok() && state == *b"all" {
         return Ok(());
@@ -57,7 +57,7 @@ fn grant_below(top: &OwnedFd, group: u32) -> rustix::io::Result<()> {
             Ok(Some(below)) => listings.push(below),
             Ok(None) => drop(listings.pop()),
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
-            // After an error of its own, a listing is at its end.
+            // A listing that has failed yields no more entries, so the loop cannot spin.
             Err(e) => result = Err(e),
         }
     }

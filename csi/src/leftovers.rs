@@ -1,4 +1,4 @@
-//! Finds the stores that `erase=true` would miss because its values name another path or other nodes.
+//! Finds the stores that the chart's `erase=true` would miss because its Helm values name another path or other nodes.
 //!
 //! Helm forgets its values at an uninstall, so the node remembers them: the driver adds its drive to a list
 //! beside its socket. `fencefs-csi await-erased` waits until no listed drive has a store, and deletes the list.
@@ -81,7 +81,7 @@ fn read(list: &Path) -> Result<Vec<ChartDrive>> {
     Ok(String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect())
 }
 
-/// Returns once neither the `given` drives nor the listed ones have a store. A driver of 0.5.0 lists none.
+/// Returns once neither the `given` drives nor the listed ones have a store. A driver of version 0.5.0 writes no list.
 pub(crate) fn await_erased(kubelet_directory: &Path, given: &[ChartDrive]) -> Result<()> {
     drive::enter_node()?;
     if !kubelet_directory.join("pods").is_dir() {

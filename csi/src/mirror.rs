@@ -17,7 +17,7 @@ use crate::objects::{BoundClaim, Name, Volume, name_of};
 const WATCH_TIME: Duration = Duration::from_secs(30 * 60);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
-/// How mirrors reach the API, and whom they tell of changes.
+/// How mirrors reach the API, and the callback that they run after each change.
 #[derive(Clone)]
 pub(crate) struct Source {
     pub(crate) api: Kubernetes,
@@ -105,7 +105,7 @@ impl Mirror<BoundClaim> {
     }
 }
 
-/// A random time between the half of `most` and the whole, so that the nodes do not all ask at once.
+/// A random time between half of `most` and `most`, so that the nodes do not all ask at once.
 fn spread(most: Duration) -> Duration {
     let thousandths = 500 + RandomState::new().hash_one(()) % 500;
     most * thousandths as u32 / 1000

@@ -47,7 +47,7 @@ impl Mount {
         self.directory.as_deref() == Some(tenant)
     }
 
-    /// Whether this is left from an earlier mount of the store that `live` serves.
+    /// Whether this mount is left from an earlier FUSE connection of the store that `live` now serves.
     pub(crate) fn is_superseded_by(&self, live: &Mount) -> bool {
         self.store == live.store && self.device != live.device
     }
@@ -96,7 +96,7 @@ impl MountTable {
     }
 }
 
-/// Tells when the table has changed.
+/// Waits for changes of the mount table.
 pub(crate) struct Changes(Option<fs::File>);
 
 impl Changes {
@@ -104,7 +104,7 @@ impl Changes {
         Self(fs::File::open(MOUNTINFO).ok())
     }
 
-    /// Returns early if something was mounted or unmounted since the last call.
+    /// Waits at most `most`, and returns early if something was mounted or unmounted since the last call.
     pub(crate) fn wait(&self, most: Duration) {
         let polled = self
             .0
@@ -126,7 +126,7 @@ pub(crate) fn resolve(path: &Path) -> Result<PathBuf> {
     }
 }
 
-/// In the table every backslash starts three octal digits.
+/// Decodes a field of the mount table, in which every backslash starts three octal digits.
 fn unescape(field: &[u8]) -> PathBuf {
     let mut parts = field.split(|b| *b == b'\\');
     let mut path = parts.next().unwrap_or_default().to_vec();

@@ -17,7 +17,7 @@ use crate::volume_id::VolumeId;
 
 /// kubelet sets this to "true" for an inline volume, if the CSIDriver object has `podInfoOnMount`.
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
-/// The smallest allocation of a value. It gives the number of keys that still fit.
+/// The least space that a value takes. Dividing the free bytes by it gives the number of keys that still fit.
 const BLOCK_BYTES: u64 = 4096;
 
 pub(crate) fn info(driver: &Driver, (): ()) -> Result<csi::NodeGetInfoResponse> {
@@ -63,13 +63,13 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
     let attached = attach(&cache, &id, &target, &access, &publication);
     match attached {
         Ok(()) => log::info!("published {id} to pod {} at {}", pod.escape_debug(), target.display()),
-        // kubelet does not unpublish after a final error.
+        // kubelet does not unpublish after a final error, so delete an inline volume here.
         Err(_) => delete_unused_inline(driver, &id)?,
     }
     attached
 }
 
-/// Whether the work is done already. Fails if an existing mount conflicts with the request.
+/// Whether the volume is already mounted at `target` as requested. Fails if an existing mount conflicts with the request.
 fn is_published(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) -> Result<bool> {
     let table = MountTable::read()?;
     if let Some(mount) = table.at(target) {

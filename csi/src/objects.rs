@@ -85,7 +85,7 @@ impl BoundClaim {
     }
 }
 
-/// 0 for a size that is missing or unreadable. The API server writes a fraction such as `1.2Gi` in thousandths of a byte.
+/// Parses a size; 0 if it is missing or invalid. The API server writes a fraction such as `1.2Gi` in thousandths of a byte.
 pub(crate) fn bytes(quantity: Option<&Quantity>) -> u64 {
     let Some(Quantity(text)) = quantity else { return 0 };
     match text.strip_suffix('m') {

@@ -7,7 +7,7 @@ use tonic::Status;
 use crate::error::Result;
 use crate::ttl;
 
-/// Keys that Kubernetes adds on its own.
+/// The prefix of the keys that Kubernetes adds on its own.
 pub(crate) const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// The parameter that makes a class's claims shared.
@@ -22,7 +22,7 @@ pub(crate) struct Parameters {
     mode: Option<u32>,
     pub(crate) reserve_bytes: Option<u64>,
     pub(crate) size_bytes: Option<u64>,
-    /// One word, which the daemon parses.
+    /// The time to live as one word, such as `24h`, which the daemon parses.
     pub(crate) ttl: Option<String>,
     pub(crate) never_evicts: bool,
     pub(crate) is_shared: bool,
@@ -55,12 +55,12 @@ impl Parameters {
         attributes.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
     }
 
-    /// What a volume of this size takes from other tenants for good.
+    /// The bytes that a volume with this quota reserves permanently, so that other tenants cannot use them.
     pub(crate) fn reserved_of(&self, quota_bytes: u64) -> u64 {
         if self.never_evicts { quota_bytes } else { self.reserve_bytes.unwrap_or(0) }
     }
 
-    /// A pod's author writes these, and must not reserve space at the expense of other tenants.
+    /// Parses an inline volume's attributes. A pod's author writes these, so they cannot reserve space at others' expense.
     pub(crate) fn of_inline(given: &HashMap<String, String>) -> Result<Self> {
         Self::parse(given, &["uid", "gid", "mode", "ttl", "size"])
     }

@@ -1,4 +1,4 @@
-//! What the driver needs to make a published volume again after the store was lost.
+//! The settings that the driver needs to create a published volume again after the store was lost.
 //!
 //! kubelet sends a volume's settings only when it publishes. For a pod that keeps running, the driver notes them in an extended
 //! attribute of the target's parent, which kubelet deletes with the pod.
@@ -20,7 +20,7 @@ use crate::volume_id::VolumeId;
 
 /// external-provisioner adds this attribute to every PersistentVolume.
 const PROVISIONER: &str = "storage.kubernetes.io/csiProvisionerIdentity";
-/// What one attribute holds on every usual filesystem.
+/// The size that one extended attribute can have on every usual filesystem.
 const MAX_NOTE_BYTES: usize = 4096;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ impl Publication {
         self.group.map_or(Ok(()), |gid| group::grant(id, &cache.directory(id)?, gid))
     }
 
-    /// A failure costs only the repair of a running pod, so it is logged.
+    /// Saves these settings on the parent of `target`. A failure is only logged, since it costs only a later repair.
     pub(crate) fn note(&self, id: &VolumeId, target: &Path) {
         let noted = serde_json::to_vec(self).map_err(std::io::Error::from).and_then(|note| {
             Ok(rustix::fs::setxattr(parent(target), attribute(id), &note, XattrFlags::empty())?)

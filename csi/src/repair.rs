@@ -55,7 +55,7 @@ fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
 }
 
 fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {
-    // Without the lock first: a call for this volume must not be refused while the daemon hangs.
+    // Try the daemon without the lock first: if it hangs, the lock would make other calls for this volume fail.
     drop(Cache::open_at_once(&driver.mountpoint)?);
     let _lock = driver.locks.try_lock(id)?;
     let cache = Cache::open_at_once(&driver.mountpoint)?;

@@ -28,9 +28,9 @@ use crate::driver::Driver;
 use crate::error::Result;
 use crate::{controller, identity, node};
 
-/// Bounds the threads that a hung daemon can hold. Further calls wait without one, until their callers give up.
+/// Bounds the threads that a hung daemon can block. Further calls wait without a thread, until their callers give up.
 static DAEMON_SLOTS: Semaphore = Semaphore::const_new(32);
-/// For calls that must work while the daemon hangs.
+/// Separate slots for the calls that must work while the daemon hangs.
 static LOCAL_SLOTS: Semaphore = Semaphore::const_new(256);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -136,7 +136,7 @@ impl<In: Send + 'static, Out: Send + 'static> UnaryService<In> for Handler<In, O
             let slot = slots.acquire().await;
             let work = tokio::task::spawn_blocking(move || {
                 let _slot = slot;
-                // Never the request itself: it may carry secrets.
+                // Never log the request itself: it may carry secrets.
                 log::debug!("{method}");
                 function(&driver, request.into_inner())
                     .inspect_err(|e| log::warn!("{method}: {:?}: {}", e.code(), e.message()))

@@ -1,7 +1,7 @@
-//! Keeps this node's tenants of shared claims in step with Kubernetes: a larger claim raises the quota, and a deleted one is cleared.
+//! Keeps this node's tenants of shared claims in step with Kubernetes: it raises their quotas and deletes them.
 //!
-//! CSI sends those two calls to one node at most, and never to one that was down. So each node watches the
-//! volumes and claims, from the time when it first has such a tenant. Pods never wait for the API.
+//! CSI sends the calls to expand and delete a volume to one node at most, and never to a node that was down. So each node
+//! watches the volumes and claims, from the time when it first has such a tenant. Pods never wait for the API.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -53,7 +53,7 @@ impl SharedClaims {
         }
     }
 
-    /// Returns a result for each tenant.
+    /// Resizes or deletes the given tenants to match their claims, and returns the results.
     fn check(&mut self, driver: &Driver, tenants: &[(VolumeId, Option<u64>)]) -> Result<Vec<Result<()>>> {
         if tenants.is_empty() {
             return Ok(Vec::new());
@@ -102,7 +102,7 @@ impl Cluster {
         self.volumes.is_listed() && self.claims.is_listed()
     }
 
-    /// A quota is never lowered, and a tenant without one keeps none.
+    /// Raises a tenant's quota to its claim's size. A quota is never lowered, and a tenant without a quota gets none.
     fn resize(&self, driver: &Driver, volume: &Volume, quota: Option<u64>) -> Result<()> {
         let claim = self.claims.claim_of(volume);
         let size = volume.capacity_bytes.max(claim.as_ref().map_or(0, |claim| claim.requested_bytes()));
@@ -114,14 +114,14 @@ impl Cluster {
     }
 }
 
-/// Each with its quota.
+/// This node's tenants of shared claims, each with its quota.
 fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
     let cache = Cache::open(&driver.mountpoint)?;
     Ok(cache.claims().filter(|(id, _)| id.is_shared()).map(|(id, tenant)| (id, tenant.quota_bytes)).collect())
 }
 
-/// A mirror may lag, so only a new list decides.
-/// The list is read under the volumes' locks, so no pod can have used a volume that was made after it.
+/// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. A mirror may lag, so only a new list decides.
+/// It is read under the volumes' locks, so no pod can have used a volume that was created after the list.
 fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Result<Vec<Result<()>>> {
     let locked: Vec<_> = ids.iter().filter_map(|id| Some((*id, driver.locks.try_lock(id).ok()?))).collect();
     let table = MountTable::read()?;

@@ -17,7 +17,7 @@ use crate::volume_id::VolumeId;
 pub(crate) struct SubPaths(HashSet<(String, String)>);
 
 impl SubPaths {
-    /// Returns a result for each new mount.
+    /// Makes the volume of each new `subPath` mount keep its directories, and returns the failures.
     pub(crate) fn protect(&mut self, driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
         let Some(live) = table.store_at(&driver.mountpoint) else { return Vec::new() };
         let known = std::mem::take(&mut self.0);

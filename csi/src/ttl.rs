@@ -24,7 +24,7 @@ fn nanoseconds(mut word: &str) -> Option<u64> {
 
 fn nanoseconds_of_unit(unit: &str) -> Option<u64> {
     Some(match unit.to_ascii_lowercase().as_str() {
-        // It could mean months.
+        // `M` could mean months as well as minutes.
         _ if unit == "M" => return None,
         "ns" => 1,
         "us" => 1_000,

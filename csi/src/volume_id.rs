@@ -33,7 +33,7 @@ impl VolumeId {
         Self(format!("{INLINE}{}", shorten(handle, CLAIM)))
     }
 
-    /// For node calls that do not say which kind of volume they mean.
+    /// The ID of a claim, or else of an inline volume, for node calls that do not say which kind they mean.
     pub(crate) fn of_either(id: &str) -> Self {
         Self::parse_claim(id).unwrap_or_else(|| Self::of_inline(id))
     }
@@ -65,7 +65,7 @@ impl VolumeId {
         self.0.starts_with(SHARED)
     }
 
-    /// The part that does not depend on parameters.
+    /// The part of the ID that does not depend on the parameters: a claim's NAME, or the whole ID of an inline volume.
     pub(crate) fn stem(&self) -> &str {
         self.0.split('.').nth(1).filter(|_| !self.is_inline()).unwrap_or(&self.0)
     }

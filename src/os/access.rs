@@ -1,40 +1,40 @@
-//! Who may use a file: what the kernel would answer, for the accesses that it does not judge itself.
+//! Permission checks for the accesses that the kernel does not check itself.
 //!
-//! The kernel judges a path that a program names, by the attributes that it was told. Where the daemon hands out something else
-//! than that (a value that replaced the one the kernel knew, one that is being written, a key by its name alone, a removal),
-//! it asks here. The rules are those of Linux' generic_permission().
+//! The kernel checks a path against the attributes that it has cached. The daemon must check by itself when it serves
+//! something else: a value that has replaced the cached one, a value that is being written, a key that is asked for by name
+//! alone, or a removal. The rules are those of Linux's generic_permission().
 
 use super::acl::Acl;
 use super::idmap::Mapping;
 use super::thread_status::ThreadStatus;
 
-/// What an access wants, as the bits of one class of a mode.
+/// Permission to read. These constants are the `rwx` bits of one class of a mode.
 pub const READ: u32 = 0o4;
-/// To write, or to change a directory's names.
+/// Permission to write a file, or to change a directory's entries.
 pub const WRITE: u32 = 0o2;
-/// To look names up in a directory, or to run a program.
+/// Permission to look names up in a directory, or to run a program.
 pub const SEARCH: u32 = 0o1;
 
 const CAP_DAC_OVERRIDE: u32 = 1;
 const CAP_DAC_READ_SEARCH: u32 = 2;
 const CAP_FOWNER: u32 = 3;
 
-/// Who asks, as it was when it asked.
+/// The identity and capabilities of a caller, at the time of its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// User.
+    /// The user ID.
     pub uid: u32,
-    /// Group.
+    /// The primary group ID.
     pub gid: u32,
-    /// Other groups; `None` where they cannot be known (a caller in a foreign pid namespace, or one that is gone).
+    /// The supplementary groups; `None` if unknown, because the caller is gone or in a foreign PID namespace.
     groups: Option<Vec<u32>>,
-    /// Effective capabilities. Those of other users than root are not counted: they may hold in a user namespace alone.
+    /// The effective capabilities. Only root's count, since another user's may apply only in a user namespace.
     capabilities: u64,
-    /// That of an idmapped mount. The IDs above are the host's, and count for files as it translates them.
+    /// The mapping of an idmapped mount. It translates the IDs above, which are the host's, to those on files.
     mapping: Option<Mapping>,
 }
 
-/// What a file says of who may use it.
+/// The attributes of a file that decide who may access it.
 #[derive(Debug, Clone, Copy)]
 pub struct Guard<'a> {
     /// Type and permission bits.
@@ -43,17 +43,17 @@ pub struct Guard<'a> {
     pub uid: u32,
     /// Owning group.
     pub gid: u32,
-    /// Its access list, where it says more than the mode.
+    /// The file's access ACL, if that says more than the mode.
     pub acl: Option<&'a Acl>,
 }
 
 impl Credentials {
-    /// Those of a thread that a request came from.
+    /// The credentials of the thread `tid` that sent a request. Its groups and capabilities are read from /proc.
     pub fn of(uid: u32, gid: u32, tid: u32) -> Credentials {
         Credentials::through(None, uid, gid, tid)
     }
 
-    /// The same for a request that may have come through an idmapped mount.
+    /// Like [`Credentials::of`], for a request that may have come through an idmapped mount with this `mapping`.
     pub(crate) fn through(mapping: Option<Mapping>, uid: u32, gid: u32, tid: u32) -> Credentials {
         let status = ThreadStatus::of(tid);
         let groups = status.numbers("Groups");
@@ -88,7 +88,7 @@ impl Credentials {
         self.mapping.as_ref().map_or(self.uid, |mapping| mapping.users.on_files(self.uid))
     }
 
-    /// Whether capabilities apply to a file of this owner. Those of a container's root end where its mapping does.
+    /// Whether capabilities apply to a file with this owner. In a container they apply only to IDs that its mapping covers.
     fn reaches(&self, uid: u32, gid: Option<u32>) -> bool {
         let covers = |map: &Mapping| map.users.covers(uid) && gid.is_none_or(|gid| map.groups.covers(gid));
         self.mapping.as_ref().is_none_or(covers)
@@ -103,18 +103,18 @@ impl Credentials {
         self.capabilities >> capability & 1 != 0
     }
 
-    /// Whether this is a member of a group. Where that cannot be known: `unless_known`.
+    /// Whether the caller is a member of a group. If its supplementary groups are unknown, `unless_known` is assumed.
     fn is_in(&self, gid: u32, unless_known: bool) -> bool {
         let is_it = |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.on_files(*own)) == gid;
         is_it(&self.gid) || self.groups.as_ref().map_or(unless_known, |groups| groups.iter().any(is_it))
     }
 
-    /// Whether this is surely a member of a group.
+    /// Whether the caller is known to be a member of a group.
     pub fn is_member(&self, gid: u32) -> bool {
         self.is_in(gid, false)
     }
 
-    /// Whether all that `wants` says is allowed. Where the groups cannot be known, only if it is allowed either way.
+    /// Whether the caller has all permissions in `wants`. With unknown groups, members and non-members must both have them.
     pub fn may(&self, wants: u32, guard: Guard<'_>) -> bool {
         self.by_mode(wants, guard, false) && (self.groups.is_some() || self.by_mode(wants, guard, true))
             || self.overrides(wants, guard.mode) && self.reaches(guard.uid, Some(guard.gid))
@@ -128,7 +128,7 @@ impl Credentials {
         }
         let is_member = |id| self.is_in(id, unless_known);
         match acl {
-            // Without bits for the group class the list grants nobody anything, and the kernel does not look at it.
+            // If the mode has no group bits, the ACL grants nothing, and the kernel does not consult it.
             Some(acl) if mode & 0o070 != 0 => acl.grants(user, |id| is_member(id.unwrap_or(gid)), wants),
             _ if is_member(gid) => allows(1),
             _ => allows(0),
@@ -142,7 +142,7 @@ impl Credentials {
         (self.has(CAP_DAC_OVERRIDE) && runs_nothing) || (self.has(CAP_DAC_READ_SEARCH) && only_looks)
     }
 
-    /// Whether the sticky bit of a directory lets this take away or replace a name in it.
+    /// Whether a directory's sticky bit lets the caller delete or replace an entry that belongs to `owner`.
     pub fn may_take(&self, directory: Guard<'_>, owner: u32) -> bool {
         directory.mode & libc::S_ISVTX == 0
             || [directory.uid, owner].contains(&self.uid_on_files())

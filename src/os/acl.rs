@@ -1,15 +1,15 @@
 //! POSIX access control lists in the binary form of Linux extended attributes.
 //!
-//! `system.posix_acl_access` and `system.posix_acl_default` hold a little-endian u32 version 2 and then entries of
-//! {u16 tag, u16 perm, u32 id}. The rules here are those of the kernel's fs/posix_acl.c, so an object made on
-//! the mount ends up with the mode and the list that it would have on ext4.
+//! `system.posix_acl_access` and `system.posix_acl_default` hold a little-endian u32 version 2 and then entries of {u16
+//! tag, u16 perm, u32 id}. The rules here are those of the kernel's fs/posix_acl.c, so a file that is created on the mount
+//! gets the mode and the ACL that it would get on ext4.
 
 use crate::error::{Error, Kind, Result};
 
 const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const ENTRY_BYTES: usize = 8;
-/// The id that entries without one carry, and that no user or group may have.
+/// The ID in entries that name no user or group. No real user or group may have it.
 const UNDEFINED_ID: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,10 +51,9 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// Parses the attribute's value. A version other than 2 is [`Kind::Unsupported`], as the kernel answers;
-    /// anything else that setxattr(2) would refuse is [`Kind::Invalid`], and so is an id that appears twice,
-    /// which POSIX forbids. Ids may come in any order. An empty list, with which the kernel means "remove the
-    /// attribute", is no list.
+    /// Parses the attribute's value. A version other than 2 is [`Kind::Unsupported`], as in the kernel. Anything else that
+    /// setxattr(2) would refuse is [`Kind::Invalid`], and so is an ID that appears twice, which POSIX forbids. IDs may come
+    /// in any order. An empty list, which to the kernel means "remove the attribute", is invalid too.
     pub fn parse(value: &[u8]) -> Result<Acl> {
         let Some((version, body)) = value.split_first_chunk::<HEADER_BYTES>() else {
             return Err(invalid(format!("{} bytes are too short for a version", value.len())));
@@ -76,7 +75,7 @@ impl Acl {
         Ok(Acl { entries })
     }
 
-    /// The attribute's value, which [`Acl::parse`] takes back.
+    /// Encodes the ACL as the attribute's value; the inverse of [`Acl::parse`].
     pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.entries.len());
         value.extend_from_slice(&VERSION.to_le_bytes());
@@ -88,8 +87,7 @@ impl Acl {
         value
     }
 
-    /// The nine permission bits that stat(2) shows beside this access list. The mask, where there is one, is
-    /// the group's three.
+    /// The nine permission bits that stat(2) shows for this ACL. If it has a mask, the mask gives the group's bits.
     pub fn to_mode_bits(&self) -> u32 {
         let group = self.group_class();
         let bits = |entry: &AclEntry| Some(u32::from(entry.perm) << shift_in_mode(entry.tag, group)?);
@@ -113,17 +111,16 @@ impl Acl {
         self
     }
 
-    /// What an object made with `create_mode` in a directory with the default list `default` gets: its access
-    /// list, where that says more than a mode, and its mode, with every bit above the nine as it was. The umask
-    /// must not have been applied to `create_mode`: a default list takes its place. A new directory gets
-    /// `default` unchanged as its own default list, besides.
+    /// The access ACL and the mode of a file that is created with `create_mode` in a directory whose default ACL is
+    /// `default`. The ACL is `None` if it says no more than the mode, whose bits above the lowest nine stay. Do not apply
+    /// the umask to `create_mode`: a default ACL replaces it. A new directory also gets `default` as its own default ACL.
     pub fn inherit(default: &Acl, create_mode: u32) -> (Option<Acl>, u32) {
         let acl = default.clone().with_mode(create_mode & default.to_mode_bits());
         let mode = (create_mode & !0o777) | acl.to_mode_bits();
         ((!acl.is_trivial()).then_some(acl), mode)
     }
 
-    /// Whether the list lets a user who is not the owner do all that `wants` says, `rwx`: the kernel's posix_acl_permission().
+    /// Whether the ACL gives a user other than the owner all `rwx` bits in `wants`, as in posix_acl_permission().
     pub fn grants(&self, uid: u32, is_member: impl Fn(Option<u32>) -> bool, wants: u32) -> bool {
         let allows = |perm: u16| u32::from(perm) & wants == wants;
         let mask = self.entries.iter().find(|e| e.tag == Tag::Mask).map_or(0o7, |e| e.perm);
@@ -142,7 +139,7 @@ impl Acl {
         self.entries.iter().any(|e| e.tag == Tag::Other && allows(e.perm))
     }
 
-    /// The entry that the group's bits of a mode stand for.
+    /// The tag of the entry that the group's bits of a mode stand for: the mask if there is one, or else the owning group.
     fn group_class(&self) -> Tag {
         if self.entries.iter().any(|e| e.tag == Tag::Mask) { Tag::Mask } else { Tag::GroupObj }
     }
@@ -157,7 +154,7 @@ fn shift_in_mode(tag: Tag, group: Tag) -> Option<u32> {
     }
 }
 
-/// Three bits of a mode.
+/// The three `rwx` bits of a mode at `shift`.
 fn perm_of(mode: u32, shift: u32) -> u16 {
     ((mode >> shift) & 0o7) as u16
 }
@@ -175,7 +172,7 @@ fn parse_entry(&[t0, t1, p0, p1, i0, i1, i2, i3]: &[u8; ENTRY_BYTES]) -> Result<
         return Err(invalid(format!("permissions {perm:#o} are more than rwx")));
     }
     if !tag.is_named() {
-        // The kernel ignores what stands here.
+        // The kernel ignores the ID of such an entry.
         return Ok(AclEntry { tag, perm, id: UNDEFINED_ID });
     }
     if id == UNDEFINED_ID {
@@ -386,7 +383,7 @@ mod tests {
         assert_eq!(Acl::inherit(&base(7, 7, 7), 0o107123), (None, 0o107123));
     }
 
-    /// `inherit` says what posix_acl_create_masq computes, for every mode and for lists with and without mask.
+    /// `inherit` agrees with the kernel's posix_acl_create_masq(), for every mode and for ACLs with and without a mask.
     #[test]
     fn inheritance_agrees_with_the_kernels_steps() {
         let lists = [base(7, 5, 1), base(2, 6, 4), base(0, 0, 0), extended(7, 5, 1), extended(3, 6, 2)];

@@ -1,4 +1,4 @@
-//! Registers a file for passthrough, and tells the number that the kernel gave it, which fuser hides.
+//! Registers a backing file for FUSE passthrough, and returns the kernel's ID for it, which fuser hides.
 
 use std::fs::File;
 

@@ -1,4 +1,4 @@
-//! A directory by its path below an open one. It takes no descriptor, so there may be any number of them.
+//! A directory that is named by its path below an open directory. It uses no descriptor, so any number of them may exist.
 
 use std::sync::Arc;
 
@@ -14,22 +14,22 @@ pub struct Below {
 }
 
 impl Below {
-    /// The directory at `path` below `above`, whether it is there or not.
+    /// The directory at `path` below `above`. It need not exist.
     pub fn new(above: &Arc<Dir>, path: String) -> Below {
         Below { above: Arc::clone(above), path }
     }
 
-    /// A directory in this one.
+    /// The subdirectory `name` of this directory.
     pub fn below(&self, name: &str) -> Below {
         Below::new(&self.above, format!("{}/{name}", self.path))
     }
 
-    /// The path of a name in it.
+    /// The path, from `above`, of the entry `name` in this directory.
     fn at(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
         [self.path.as_bytes(), b"/", name.as_ref()].concat()
     }
 
-    /// Does something with the open directory; [`crate::Kind::NotFound`] where there is none.
+    /// Opens the directory and passes it to `run`. Fails with [`crate::Kind::NotFound`] if it does not exist.
     pub fn with<T>(&self, run: impl FnOnce(&Dir) -> Result<T>) -> Result<T> {
         run(&self.above.open_dir(&self.path)?)
     }
@@ -64,7 +64,7 @@ impl Below {
         self.above.rmdir(self.at(name))
     }
 
-    /// All names but `.` and `..`; none where there is no such directory.
+    /// All entries except `.` and `..`. The list is empty if the directory does not exist.
     pub fn entries(&self) -> Result<Vec<DirEntry>> {
         self.above.open_dir_if_any(&self.path)?.map_or(Ok(Vec::new()), |dir| dir.entries_once())
     }

@@ -31,7 +31,7 @@ impl BlockDevices {
         BlockDevices(filesystems.find(|all| all.iter().any(|it| is_named(it, &source))).unwrap_or_default())
     }
 
-    /// `None` unless the counters of all devices are known to advance.
+    /// The sum of the devices' completed writes, discards and flushes. `None` unless all devices are known to count.
     pub(crate) fn completed_writes(&self) -> Option<u64> {
         let mut sum = 0_u64;
         for device in &self.0 {
@@ -51,7 +51,7 @@ impl BlockDevices {
 fn is_counting(device: &Path, in_flight: u64) -> bool {
     let disk = if device.join("partition").exists() { device.join("..") } else { device.to_owned() };
     let is_on = fs::read_to_string(disk.join("queue/iostats")).is_ok_and(|switch| switch.trim() == "1");
-    // A stacked device, which has no `mq`, may count whatever the switch says. A request in flight shows that it does.
+    // A stacked device, which has no `mq`, may count even with `iostats` off. A counted request in flight shows that.
     is_on || in_flight > 0 && !disk.join("mq").exists()
 }
 
@@ -59,7 +59,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// A container may lack the link in /dev/mapper, so the device mapper's name counts too.
+/// Whether the sysfs `device` is the device file `node`. A container may lack the link in /dev/mapper, so dm names count.
 fn is_named(device: &Path, node: &Path) -> bool {
     let mapped = fs::read_to_string(device.join("dm/name"));
     device.file_name() == node.file_name() || mapped.is_ok_and(|name| node.ends_with(name.trim_end()))

@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::thread_status::ThreadStatus;
 
 pub(super) const CAP_SYS_ADMIN: u32 = 21;
-/// How often, and at what intervals, to look at a thread that has sent its request and has not gone to sleep yet.
+/// How many times, and at what interval, to poll a thread that has sent its request but is not asleep yet.
 const SLEEP_LOOKS: u32 = 1000;
 const SLEEP_PAUSE: Duration = Duration::from_micros(100);
 
 /// Whether a thread has `CAP_SYS_ADMIN` in the daemon's user namespace; `None` if that cannot be known.
 ///
-/// Not for a FLUSH: its caller may be in execve(2), for which the link of a namespace can wait.
+/// Do not call it for a FLUSH: that thread may be in execve(2), which blocks the reading of its namespace links.
 pub(crate) fn has_sys_admin(tid: u32) -> Option<bool> {
     if ThreadStatus::of(tid).mask("CapEff")? >> CAP_SYS_ADMIN & 1 == 0 {
         return Some(false);
@@ -51,7 +51,7 @@ pub(crate) fn is_reading(tid: u32) -> bool {
     system_call(tid).is_some_and(|(call, _)| [libc::SYS_read, libc::SYS_readv].contains(&call))
 }
 
-/// What a thread walks a path for.
+/// The purpose of the system call for which a thread resolves a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Unlink,
@@ -91,7 +91,7 @@ pub(crate) fn is_unlinking(tid: u32) -> Option<bool> {
 
 /// The number and the arguments of the system call that a thread is in; `None` if the daemon may not trace it.
 ///
-/// It waits until the thread sleeps, so it is not for an event loop. Nor is it for a FLUSH, whose caller may hold the lock of execve(2).
+/// It waits until the thread sleeps, so never call it on an event loop, or for a FLUSH, which may come from execve(2).
 fn system_call(tid: u32) -> Option<(libc::c_long, Vec<u64>)> {
     for _ in 0..SLEEP_LOOKS {
         let text = fs::read_to_string(format!("/proc/{tid}/syscall")).ok()?;

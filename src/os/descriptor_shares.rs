@@ -1,7 +1,7 @@
-//! Shares the daemon's descriptors among clients. Nearly every open file costs one.
+//! Shares the daemon's file descriptors among clients. Nearly every open file on the mount costs the daemon one.
 //!
-//! A process may hold a multiple of what is still free, and a user a larger multiple. So no client takes the last descriptor, and one
-//! that has few open is never refused for the sake of another.
+//! A process may keep open a multiple of the number of free descriptors, and a user a larger multiple. So no client takes
+//! the last descriptor, and a client with few open files is never refused because of another.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -13,28 +13,28 @@ use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::os::process::descriptor_limit;
 
-/// The owner of an open file. Process 0 is unknown.
+/// The process and user that have opened a file. Process 0 means that the process is unknown.
 #[derive(Clone, Copy)]
 pub(crate) struct Client {
     pub(crate) process: u32,
     pub(crate) uid: u32,
 }
 
-/// Open files by process and by user.
+/// The numbers of open files, by process and by user.
 #[derive(Default)]
 pub(crate) struct Clients {
     processes: HashMap<u32, u64>,
     users: HashMap<u32, u64>,
-    /// The daemon's limit as last read. It is read again once half of it is in use, so prlimit(1) can raise it.
+    /// The daemon's RLIMIT_NOFILE as last read. It is read again once half is in use, so that prlimit(1) can raise it.
     limit: u64,
 }
 
 tables!(Clients { processes, users });
 
 impl Clients {
-    /// How many descriptors are left after `newest`, besides those that are kept for closes; EMFILE if none.
+    /// How many descriptors are free after `newest` was opened, without a spare for closes. Fails with EMFILE if none is.
     pub(crate) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
-        // The lowest free number is taken first: all below it are in use.
+        // The kernel assigns the lowest free number, so all numbers below `newest` are in use.
         let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
         let limit = if in_use < self.limit / 2 { self.limit } else { descriptor_limit() };
         self.limit = limit;
@@ -55,7 +55,7 @@ impl Clients {
         }
     }
 
-    /// Refuses one more open file where so few descriptors are free that they are for others: EMFILE.
+    /// Fails with EMFILE if the client's process or user already has more than its share, given `free` descriptors.
     pub(crate) fn may_open(&self, who: Client, free: u64) -> Result<()> {
         let has = |counts: &HashMap<u32, u64>, of| counts.get(&of).copied().unwrap_or(0);
         let by_process = has(&self.processes, who.process);
@@ -85,7 +85,7 @@ mod tests {
         let mut clients = Clients::default();
         let mut open = Vec::new();
         let who = |uid, n: u32| Client { uid, process: 1 + n };
-        // Opens for as long as it may, of 20,000 descriptors; how many it has.
+        // Opens files until it is refused, out of 20,000 descriptors, and returns how many it has opened.
         let mut open_all = |who| {
             let before = open.len();
             while open.len() < 20_000 && clients.may_open(who, 20_000 - open.len() as u64).is_ok() {

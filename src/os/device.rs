@@ -1,7 +1,7 @@
-//! The FUSE device beyond read and write: descriptors of one connection, and what one of them still holds.
+//! Operations on the FUSE device besides read and write, and on the descriptor tables of the threads that use it.
 //!
-//! INVARIANT: each system call here is an ioctl with numbers of the kernel's interface (`linux/fuse.h`) or changes what a descriptor's
-//! number stands for, and reads or writes no memory of the caller but the one integer that it passes.
+//! INVARIANT: each system call here is an ioctl of `linux/fuse.h`, or changes which file a descriptor's number refers to.
+//! It accesses no memory of the caller except the one integer that it passes.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -13,24 +13,24 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use crate::error::{Error, Result};
 
-/// Where the kernel is talked to.
+/// The path of the FUSE device.
 pub const DEVICE: &str = "/dev/fuse";
-/// Where the kernel's list of FUSE connections usually is.
+/// The usual mountpoint of fusectl, the kernel's list of FUSE connections.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
-/// `_IOR(229, 0, uint32_t)`.
+/// `FUSE_DEV_IOC_CLONE`, which is `_IOR(229, 0, uint32_t)`.
 const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
-/// `_IOW(229, 2, uint32_t)`.
+/// `FUSE_DEV_IOC_BACKING_CLOSE`, which is `_IOW(229, 2, uint32_t)`.
 const BACKING_CLOSE: libc::Ioctl = 0x4004_e502;
 
-/// The device, open and of no connection yet.
+/// Opens the FUSE device. The descriptor belongs to no connection yet.
 pub fn open_device() -> Result<OwnedFd> {
     let opened = OpenOptions::new().read(true).write(true).open(DEVICE);
     opened.map(OwnedFd::from).map_err(|e| Error::os(format!("cannot open {DEVICE}"), e))
 }
 
-/// One more descriptor of a connection. What is read through it and not answered fails when it is closed, and the
-/// connection lives for as long as one of them does.
+/// Opens another descriptor of the FUSE connection `of`. Closing it fails the requests that were read through it and not
+/// answered. The connection lasts as long as any of its descriptors is open.
 pub fn clone_connection(of: BorrowedFd<'_>) -> Result<OwnedFd> {
     Number::of(of).clone_connection()
 }
@@ -40,13 +40,13 @@ pub(crate) fn duplicate(of: impl AsFd) -> Result<OwnedFd> {
     of.as_fd().try_clone_to_owned().map_err(|e| Error::os("cannot duplicate the FUSE connection", e))
 }
 
-/// What ends a connection from outside, whoever has it open: by a write. It does nothing once the connection is gone.
+/// Opens a connection's `abort` file in fusectl. A write to it ends the connection, or does nothing if that is gone.
 pub fn abort_file(connection: u32) -> Result<File> {
     let name = format!("{connection}/abort");
     if let Ok(file) = OpenOptions::new().write(true).open(Path::new(CONNECTIONS).join(&name)) {
         return Ok(file);
     }
-    // It is not mounted where it usually is: a mount that only this process sees.
+    // fusectl is not mounted at its usual place, so use a detached mount that only this process sees.
     let listed = || {
         let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(context.as_fd())?;
@@ -57,12 +57,12 @@ pub fn abort_file(connection: u32) -> Result<File> {
     listed().map(File::from).map_err(|e| Error::os("cannot reach the kernel's list of FUSE connections", e))
 }
 
-/// Takes back what the kernel was given as the backing of an inode. Files that are open keep it.
+/// Unregisters the passthrough backing file with this `id`. Files that are already open go on using it.
 pub fn close_backing(connection: BorrowedFd<'_>, id: u32) -> std::io::Result<()> {
     ioctl(connection, BACKING_CLOSE, id)
 }
 
-/// The number of a descriptor that somebody else owns for as long as this process lives.
+/// The number of a descriptor that other code owns, and keeps open as long as this process lives.
 #[derive(Debug, Clone, Copy)]
 pub struct Number(RawFd);
 
@@ -72,7 +72,7 @@ impl Number {
         Number(owned.as_raw_fd())
     }
 
-    /// Makes it a descriptor of `file` from now on, in place of what it was, for whoever holds it.
+    /// Makes this number refer to `file` from now on, as dup3(2) does. The number's owner keeps it.
     #[expect(unsafe_code, reason = "what owns the number is out of reach, and goes on owning it")]
     pub fn becomes(self, file: BorrowedFd<'_>) -> Result<()> {
         // SAFETY: dup3 touches no memory. The number stays open throughout, and its owner its owner.
@@ -90,10 +90,10 @@ impl Number {
         Ok(device)
     }
 
-    /// Parts the calling thread from the descriptors of its process. It keeps this number, for a new descriptor of the same FUSE
-    /// connection, and nothing else: what the process has open is closed with its other threads, wherever this one is.
+    /// Gives the calling thread its own descriptor table, in which only this number stays open, as a new clone of the same
+    /// FUSE connection. The process's files then close when its other threads end, even if this thread is stuck.
     ///
-    /// From then on the thread must not use or drop any other descriptor. An error may leave it parted as well: it must end.
+    /// Afterwards the thread must not use or drop any other descriptor. That holds after an error too, so it must then end.
     pub fn part_from_process(self) -> Result<()> {
         self.part_keeping(self)
     }
@@ -128,9 +128,9 @@ fn close_all_but(low: RawFd, high: RawFd) -> Result<()> {
     gaps.into_iter().filter(|(first, last)| first <= last).try_for_each(close).map_err(cannot_part)
 }
 
-/// Closes descriptors by their numbers, from the first to the last.
+/// Closes the descriptors with the numbers from `first` to `last`.
 ///
-/// INVARIANT: nobody in this process owns one of them: they are a thread's own copies, or were there when the process began.
+/// INVARIANT: no other code owns any of them: they are a thread's private copies, or were inherited at the process's start.
 #[expect(
     unsafe_code,
     reason = "rustix has no close_range, and leaves it to the caller who knows the descriptors"
@@ -142,14 +142,14 @@ fn close((first, last): (RawFd, RawFd)) -> std::io::Result<()> {
     if done < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// What a process was started with beside its standard streams: a lock of a script, a pipe of a shell.
+/// The descriptors that this process has inherited besides its standard streams, such as a script's lock or a shell's pipe.
 #[derive(Debug)]
 pub struct Inherited(Vec<RawFd>);
 
 impl Inherited {
-    /// To be called before anything else is opened. Where /proc does not tell, there is nothing.
+    /// Lists the inherited descriptors. Call it before anything else is opened. Without /proc the list is empty.
     pub fn note() -> Self {
-        // The listing itself is open as well, and is the only one that closes when a program is started.
+        // The listing's own descriptor appears in it too. It is the only one with O_CLOEXEC.
         let is_kept = |number: &RawFd| {
             let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
             let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
@@ -161,7 +161,7 @@ impl Inherited {
         Inherited(numbers.filter(|number| *number > 2).filter(is_kept).collect())
     }
 
-    /// Closes them: whoever waits for their end, or for a lock, is not to wait for this process.
+    /// Closes the descriptors, so that no process that waits for a pipe's end or for a lock has to wait for this one.
     pub fn close(self) {
         for number in self.0 {
             if let Err(e) = close((number, number)) {
@@ -171,7 +171,7 @@ impl Inherited {
     }
 }
 
-/// An ioctl that reads one integer.
+/// Makes an ioctl that passes one integer to the kernel.
 #[expect(unsafe_code, reason = "rustix has these ioctls only as declarations that are no safer")]
 fn ioctl(device: BorrowedFd<'_>, request: libc::Ioctl, value: u32) -> std::io::Result<()> {
     // SAFETY: both requests read four bytes at the address, which is that of a live u32, and write nothing.

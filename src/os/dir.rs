@@ -1,4 +1,4 @@
-//! A directory descriptor and what can be done below it.
+//! An open directory, and the operations on the names below it.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 #[derive(Debug)]
 pub struct Dir(OwnedFd);
 
-/// What a directory entry is, as the listing says.
+/// The type of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryType {
     /// A regular file.
@@ -35,20 +35,20 @@ pub enum EntryType {
 pub struct DirEntry {
     /// The bytes of the name.
     pub name: Vec<u8>,
-    /// What stands there.
+    /// The entry's type.
     pub kind: EntryType,
     /// Number of its inode.
     pub inode: u64,
 }
 
-/// What a rename does with a name that is taken.
+/// What a rename does if the new name exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenameHow {
-    /// Replaces it, atomically.
+    /// Replaces the existing entry atomically.
     Replace,
-    /// Fails.
+    /// Fails with EEXIST.
     NoReplace,
-    /// Exchanges the two.
+    /// Exchanges the two entries.
     Exchange,
 }
 
@@ -56,7 +56,6 @@ const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
     .union(ResolveFlags::NO_MAGICLINKS)
     .union(ResolveFlags::NO_XDEV);
-/// How a directory is opened to be read.
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// How a file is opened, read-only unless an access mode is added. The open never blocks on a FIFO that somebody put there.
 const FILE: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::CLOEXEC);
@@ -67,7 +66,7 @@ impl AsFd for Dir {
     }
 }
 
-/// Opens with O_NOATIME where that is allowed: to the owner and to root.
+/// Calls `open` with O_NOATIME, or without it if that is refused: only the file's owner and root may use the flag.
 fn unmarked<T>(flags: OFlags, open: impl Fn(OFlags) -> rustix::io::Result<T>) -> rustix::io::Result<T> {
     match open(flags | OFlags::NOATIME) {
         Err(Errno::PERM) => open(flags),
@@ -76,12 +75,10 @@ fn unmarked<T>(flags: OFlags, open: impl Fn(OFlags) -> rustix::io::Result<T>) ->
 }
 
 impl Dir {
-    /// The path of a name in this directory.
     fn path_of(&self, name: &[u8]) -> String {
         format!("{}/{}", path_of(self), name.escape_ascii())
     }
 
-    /// The error of a call on a name in this directory.
     fn failed(&self, what: &str, name: &[u8], e: Errno) -> Error {
         Error::os(format!("{what} {}", self.path_of(name)), e)
     }
@@ -99,13 +96,13 @@ impl Dir {
         rustix::fs::openat2(&self.0, OsStr::from_bytes(name), flags | OFlags::NOFOLLOW, Mode::empty(), how)
     }
 
-    /// Opens a file once more for reading, so that its access time stays as it is.
+    /// Reopens a file for reading with O_NOATIME, where that is allowed, so that reads leave its access time unchanged.
     pub fn reopen_unmarked(file: &File) -> Result<File> {
         unmarked(OFlags::RDONLY, |flags| reopen(file, flags))
             .map_err(|e| Error::os("cannot reopen a value", e))
     }
 
-    /// Opens the root of a store by its path; the path itself may hold links, what is below may not.
+    /// Opens the root of a store by its path. That path may contain symbolic links, but no link below it is followed.
     pub fn open_root(path: &Path) -> Result<Dir> {
         call!("open");
         rustix::fs::open(path, DIRECTORY, Mode::empty())
@@ -155,13 +152,13 @@ impl Dir {
         Ok(self.if_any("cannot open", name, opened)?.map(File::from))
     }
 
-    /// Opens a regular file for reading as [`Dir::open_file`] does, if the kernel knows the whole path by heart: nothing is read to find
-    /// it. `None` also where it would have to look.
+    /// Opens a regular file for reading, like [`Dir::open_file`], but only from the kernel's cache of names
+    /// (RESOLVE_CACHED). Returns `None` if the file does not exist, or if finding it would need the disk.
     pub fn open_known(&self, name: impl AsRef<[u8]>) -> Result<Option<File>> {
         Ok(self.open_cached(name.as_ref(), FILE)?.map(File::from))
     }
 
-    /// Opens a directory below this one, if the kernel knows the whole path by heart. `None` also where it would have to look.
+    /// Like [`Dir::open_known`], for a directory.
     pub fn open_known_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
         Ok(self.open_cached(name.as_ref(), DIRECTORY)?.map(Dir))
     }
@@ -169,14 +166,14 @@ impl Dir {
     fn open_cached(&self, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>> {
         call!("open");
         match self.open_beneath(name, flags, BENEATH | ResolveFlags::CACHED) {
-            // The last is a kernel before 5.12.
+            // A kernel before 5.12 does not know RESOLVE_CACHED, and answers EINVAL.
             Err(Errno::AGAIN | Errno::INVAL) => Ok(None),
             opened => self.if_any("cannot open", name, opened),
         }
     }
 
-    /// Opens a directory by its path to read in it without leaving a trace: where the owner allows it, no time of
-    /// access moves. What is opened with [`Dir::read_dir`] and [`Dir::read_file`] below it is read so as well.
+    /// Opens a directory by its path with O_NOATIME, where that is allowed, so that reading it changes no access time.
+    /// [`Dir::read_dir`] and [`Dir::read_file`] open the names below it in the same way.
     pub fn open_unmarked(path: &Path) -> Result<Dir> {
         call!("open");
         unmarked(DIRECTORY, |flags| rustix::fs::open(path, flags, Mode::empty()))
@@ -184,12 +181,12 @@ impl Dir {
             .map_err(|e| Error::os(format!("cannot open directory {}", path.display()), e))
     }
 
-    /// As [`Dir::open_dir_if_any`], leaving no trace of having read in it.
+    /// Like [`Dir::open_dir_if_any`], with O_NOATIME where that is allowed.
     pub fn read_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
         Ok(self.read_below(name.as_ref(), DIRECTORY)?.map(Dir))
     }
 
-    /// As [`Dir::open_file`] for reading, leaving no trace of having read it.
+    /// Like [`Dir::open_file`] for reading, with O_NOATIME where that is allowed.
     pub fn read_file(&self, name: impl AsRef<[u8]>) -> Result<Option<File>> {
         Ok(self.read_below(name.as_ref(), FILE)?.map(File::from))
     }
@@ -210,7 +207,7 @@ impl Dir {
             .map_err(|e| self.failed("cannot create", name, e))
     }
 
-    /// Makes a file without a name, which goes when it is closed.
+    /// Creates a file without a name (O_TMPFILE), which is deleted when it is closed.
     pub(crate) fn create_unnamed_file(&self) -> Result<File> {
         call!("create");
         let flags = OFlags::RDWR | OFlags::TMPFILE | OFlags::CLOEXEC;
@@ -218,8 +215,8 @@ impl Dir {
         made.map(File::from).map_err(|e| failed("cannot create a file in", self, e))
     }
 
-    /// Holds what has this name, if it can. The kernel forgets a name that is deleted while it is held. It would
-    /// otherwise keep the name as a cached miss, until memory runs short or this directory is deleted (`d_delete`).
+    /// Opens a name with O_PATH, if it can. The kernel drops the dentry of a name that is deleted while it is open.
+    /// Otherwise it would keep a negative dentry, until memory runs short or this directory is deleted (`d_delete`).
     pub(crate) fn hold(&self, name: impl AsRef<[u8]>) -> Option<OwnedFd> {
         self.open_beneath(name.as_ref(), OFlags::PATH | OFlags::CLOEXEC, BENEATH).ok()
     }
@@ -231,12 +228,12 @@ impl Dir {
         Ok(Some((super::file::fstat(&held)?, Some(held))))
     }
 
-    /// Removes a file; whether there was one.
+    /// Removes a file, and returns whether it existed.
     pub fn unlink(&self, name: impl AsRef<[u8]>) -> Result<bool> {
         self.remove(name.as_ref(), AtFlags::empty())
     }
 
-    /// Removes an empty directory; whether there was one.
+    /// Removes an empty directory, and returns whether it existed.
     pub fn rmdir(&self, name: impl AsRef<[u8]>) -> Result<bool> {
         let _held = self.hold(&name);
         self.remove(name.as_ref(), AtFlags::REMOVEDIR)
@@ -282,13 +279,13 @@ impl Dir {
     pub fn entries(&self) -> Result<Vec<DirEntry>> {
         match rustix::fs::openat(&self.0, c".", DIRECTORY, Mode::empty()) {
             Ok(fd) => self.list(fd),
-            // Removed since it was opened: whoever did found nothing in it.
+            // The directory was removed after it was opened, so it was empty.
             Err(Errno::NOENT) => Ok(Vec::new()),
             Err(e) => Err(failed("cannot list directory", self, e)),
         }
     }
 
-    /// All names but `.` and `..`, by this descriptor's own position: for a directory that is opened to be listed once.
+    /// Like [`Dir::entries`], but moves this descriptor's own position, so the directory can be listed only once.
     pub fn entries_once(&self) -> Result<Vec<DirEntry>> {
         self.list(&self.0)
     }

@@ -31,7 +31,7 @@ pub(crate) fn free_unused_buffers(now: Instant) {
     let mut spare = SPARE.lock();
     let count = spare.partition_point(|(used_at, _)| *used_at + KEPT_FOR <= now);
     let _unused = Vec::from_iter(spare.drain(..count));
-    // Unmapping takes long, so it comes after the lock.
+    // Unmapping is slow, so release the lock before the buffers are dropped.
     drop(spare);
 }
 
@@ -43,9 +43,9 @@ pub(crate) struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Room for the whole blocks that cover `length` bytes at `offset`.
+    /// Allocates a buffer for the whole blocks that cover `length` bytes at `offset`.
     fn new(offset: u64, length: usize) -> io::Result<AlignedBuffer> {
-        // One more page, since Linux before 6.7 does not align a mapping. What is never touched takes no memory.
+        // One more huge page, since Linux before 6.7 does not align a mapping. Pages that are never touched take no memory.
         let mapped_bytes = (within_block(offset) + length).next_multiple_of(HUGE_PAGE) + HUGE_PAGE;
         let spare =
             SPARE.lock().pop().map(|(_, memory)| memory).filter(|memory| memory.len() >= mapped_bytes);
@@ -137,7 +137,7 @@ fn reopen(file: &File, access: OFlags) -> Option<File> {
     super::reopen::reopen(file, access | OFlags::DIRECT).ok()
 }
 
-/// Whether the filesystem wants another alignment than [`BLOCK`].
+/// Whether a direct transfer failed because the filesystem needs another alignment than [`BLOCK`].
 fn is_misaligned(e: &io::Error) -> bool {
     e.raw_os_error() == Some(libc::EINVAL)
 }

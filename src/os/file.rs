@@ -1,4 +1,4 @@
-//! What can be done with an open file or directory.
+//! Operations on an open file or directory.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -13,7 +13,7 @@ use super::privileges::is_root;
 use super::speculation;
 use crate::error::{Error, Result};
 
-/// How long a file that lacks blocks is waited for: in ever longer pauses, from the first to the last.
+/// The first pause, and the limit of the doubling pauses, with which `stat` waits for a file that `lacks_blocks`.
 const FIRST_PAUSE: Duration = Duration::from_micros(10);
 const LAST_PAUSE: Duration = Duration::from_millis(20);
 /// The magic number of ext2, ext3 and ext4.
@@ -31,30 +31,30 @@ pub struct Timespec {
 }
 
 impl Timespec {
-    /// The present.
+    /// The current time.
     pub fn now() -> Self {
         let t = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         Timespec { sec: t.tv_sec, nsec: t.tv_nsec as u32 }
     }
 
-    /// Milliseconds since 1970; none before.
+    /// Milliseconds since 1970, or 0 for an earlier time.
     pub fn millis(self) -> u64 {
         u64::try_from(self.sec)
             .map_or(0, |sec| sec.saturating_mul(1000).saturating_add(u64::from(self.nsec / 1_000_000)))
     }
 
-    /// As the standard library's type.
+    /// Converts this time to a `SystemTime`.
     pub fn to_system_time(self) -> SystemTime {
         let nanos = Duration::from_nanos(u64::from(self.nsec.min(999_999_999)));
         if self.sec >= 0 {
             SystemTime::UNIX_EPOCH + Duration::from_secs(self.sec as u64) + nanos
         } else {
-            // The FUSE library negates the seconds, which the least number does not survive.
+            // The FUSE library negates the seconds, which would overflow for `i64::MIN`.
             SystemTime::UNIX_EPOCH - Duration::from_secs(self.sec.max(-i64::MAX).unsigned_abs()) + nanos
         }
     }
 
-    /// From the standard library's type.
+    /// Converts a `SystemTime`.
     pub fn from_system_time(t: SystemTime) -> Self {
         match t.duration_since(SystemTime::UNIX_EPOCH) {
             Ok(d) => Timespec { sec: d.as_secs() as i64, nsec: d.subsec_nanos() },
@@ -72,7 +72,7 @@ impl Timespec {
     }
 }
 
-/// What stat(2) says.
+/// The attributes of a file, as stat(2) reports them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Attr {
     /// File type and permission bits.
@@ -89,13 +89,13 @@ pub struct Attr {
     pub atime: Timespec,
     /// Last change of content.
     pub mtime: Timespec,
-    /// Last change of anything.
+    /// Last change of the content or the metadata.
     pub ctime: Timespec,
     /// Device of the filesystem.
     pub dev: u64,
     /// Inode number on the backing filesystem.
     pub ino: u64,
-    /// Whether it has a name.
+    /// Whether the file still has a name, that is, a link count above 0.
     pub named: bool,
 }
 
@@ -137,10 +137,10 @@ impl From<rustix::fs::Stat> for Attr {
     }
 }
 
-/// Space of a filesystem.
+/// The total and the free space of a filesystem.
 #[derive(Debug, Clone, Copy)]
 pub struct FsSpace {
-    /// Size.
+    /// The filesystem's size.
     pub total_bytes: u64,
     /// What an ordinary user may still allocate.
     pub available_bytes: u64,
@@ -150,18 +150,18 @@ pub struct FsSpace {
     pub available_inodes: u64,
 }
 
-/// A time to set.
+/// The new value of a file's access or modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetTime {
-    /// Leave it.
+    /// Leaves the time unchanged.
     Keep,
-    /// The present, by the backing filesystem's clock.
+    /// Sets the current time, by the backing filesystem's clock.
     Now,
-    /// This one.
+    /// Sets the given time.
     At(Timespec),
 }
 
-/// Attributes of an open file, asked once: it may be told to have fewer blocks than a moment before and after.
+/// Like [`stat`], but never waits. While ext4 writes a file back, the result may therefore have too few blocks.
 pub fn stat_unsettled(fd: impl AsFd) -> Result<Attr> {
     call!("stat");
     fstat(&fd).and_then(|attr| without_speculation(&fd, attr))
@@ -171,12 +171,12 @@ pub(super) fn fstat(fd: impl AsFd) -> Result<Attr> {
     with_true_modes(|| rustix::fs::fstat(&fd)).map(Attr::from).map_err(|e| failed("cannot stat", &fd, e))
 }
 
-/// Whether a file has more blocks than its content needs, and than the one that may hold its extended attributes.
+/// Whether a file has more blocks than its content needs, plus one block for its extended attributes.
 pub(crate) fn is_allocated_ahead(blocks: u64, size_bytes: u64) -> bool {
     (blocks * 512).div_ceil(BLOCK_BYTES) > size_bytes.div_ceil(BLOCK_BYTES) + 1
 }
 
-/// Takes the blocks that nobody asked for out of a file's attributes (`speculation.rs`).
+/// Subtracts the blocks that XFS has preallocated speculatively from a file's attributes (`speculation.rs`).
 fn without_speculation(fd: impl AsFd, attr: Attr) -> Result<Attr> {
     let content_bytes = attr.size_bytes.next_multiple_of(BLOCK_BYTES);
     let has_excess = attr.is_file() && is_allocated_ahead(attr.blocks, attr.size_bytes);
@@ -193,7 +193,7 @@ fn without_speculation(fd: impl AsFd, attr: Attr) -> Result<Attr> {
     Ok(Attr { blocks, ..attr })
 }
 
-/// When a file was made, which nobody can set; where the filesystem does not know, when anything of it last changed.
+/// A file's creation time, which no program can set. If the filesystem does not record it, the change time instead.
 pub fn born(fd: impl AsFd) -> Result<Timespec> {
     statx(fd).map(|(_, born)| born)
 }
@@ -240,9 +240,9 @@ pub fn stat(fd: impl AsFd) -> Result<Attr> {
     Ok(attr)
 }
 
-/// Whether blocks of a file are being given their places on the disk at this moment: on ext4 they are neither reserved
-/// nor allocated then, and a file of a megabyte may be said to have none. Elsewhere, and where a file has holes, it may
-/// well have fewer blocks than its length needs.
+/// Whether ext4 is allocating a file's delayed blocks right now. They then count as neither reserved nor allocated, so a
+/// file of a megabyte may report no blocks. On other filesystems, or with holes, a file can really have fewer blocks than
+/// its length needs.
 fn lacks_blocks(fd: impl AsFd, attr: &Attr) -> bool {
     attr.is_file()
         // A short file may be inline in its inode, which ext4 reports as some sectors.
@@ -299,7 +299,7 @@ pub fn set_times(fd: impl AsFd, atime: SetTime, mtime: SetTime) -> Result<()> {
     rustix::fs::futimens(&fd, &times).map_err(|e| failed("cannot set the times of", &fd, e))
 }
 
-/// Sets the length.
+/// Sets the length of a file.
 pub fn truncate(fd: impl AsFd, size_bytes: u64) -> Result<()> {
     call!("truncate");
     rustix::fs::ftruncate(&fd, size_bytes).map_err(|e| failed("cannot truncate", &fd, e))
@@ -321,7 +321,7 @@ pub enum Hole {
     Data,
 }
 
-/// The next hole or data at or after `offset`; ENXIO past the end.
+/// The offset of the next hole or data at or after `offset`. Fails with ENXIO past the end.
 pub fn seek_hole(fd: impl AsFd, what: Hole, offset: u64) -> Result<u64> {
     let from = match what {
         Hole::Hole => SeekFrom::Hole(offset),
@@ -330,7 +330,7 @@ pub fn seek_hole(fd: impl AsFd, what: Hole, offset: u64) -> Result<u64> {
     rustix::fs::seek(&fd, from).map_err(|e| failed("cannot seek in", &fd, e))
 }
 
-/// Copies up to `length` bytes inside the kernel; the number copied.
+/// Copies up to `length` bytes inside the kernel, and returns how many it has copied.
 pub fn copy_range(from: &File, from_offset: u64, to: &File, to_offset: u64, length: usize) -> Result<usize> {
     crate::at_once::blocks("copy");
     call!("copy");
@@ -354,14 +354,14 @@ pub fn sync_data(fd: impl AsFd) -> Result<()> {
     rustix::fs::fdatasync(&fd).map_err(|e| failed("cannot sync", &fd, e))
 }
 
-/// A file in memory, without a name anywhere.
+/// Creates an anonymous file in memory (memfd_create(2)).
 pub fn memory_file(called: &str) -> Result<File> {
     rustix::fs::memfd_create(called, rustix::fs::MemfdFlags::CLOEXEC)
         .map(File::from)
         .map_err(|e| Error::os("cannot make a file in memory", e))
 }
 
-/// Takes an exclusive flock without waiting; whether it was free.
+/// Takes an exclusive flock without waiting, and returns whether it got the lock.
 pub fn lock_exclusive(fd: impl AsFd) -> Result<bool> {
     match rustix::fs::flock(&fd, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(true),
@@ -370,18 +370,18 @@ pub fn lock_exclusive(fd: impl AsFd) -> Result<bool> {
     }
 }
 
-/// What setting an attribute does with one that exists.
+/// Whether setting an extended attribute may create it, replace it, or do both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XattrMode {
     /// Creates or replaces.
     Set,
-    /// Fails when it exists.
+    /// Fails if the attribute exists.
     Create,
-    /// Fails when it does not.
+    /// Fails if the attribute does not exist.
     Replace,
 }
 
-/// Makes a call about an attribute. A tmpfs takes no `user.` attributes before Linux 6.6, so root keeps them below `trusted.` there.
+/// Calls `call` with an xattr's name. Before Linux 6.6 tmpfs refuses `user.` names, so root prefixes `trusted.` there.
 fn by_name<T>(
     fd: impl AsFd,
     name: &str,
@@ -423,7 +423,7 @@ pub fn xattr_set(fd: impl AsFd, name: &str, value: &[u8], mode: XattrMode) -> Re
         .map_err(|e| failed(format!("cannot set attribute {name} of"), &fd, e))
 }
 
-/// Allocated bytes of a file that has no name any more; 0 of one that has.
+/// The allocated bytes of a file that has been unlinked; 0 if it still has a name.
 pub fn unlinked_bytes(fd: impl AsFd) -> u64 {
     rustix::fs::fstat(fd).ok().filter(|s| s.st_nlink == 0).map_or(0, |s| s.st_blocks.unsigned_abs() * 512)
 }
@@ -442,7 +442,7 @@ pub fn xattr_list(fd: impl AsFd) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Removes an extended attribute; whether it was set.
+/// Removes an extended attribute, and returns whether it was set.
 pub fn xattr_remove(fd: impl AsFd, name: &str) -> Result<bool> {
     call!("removexattr");
     match by_name(&fd, name, |name| rustix::fs::fremovexattr(&fd, name)) {
@@ -483,12 +483,12 @@ mod tests {
         }
     }
 
-    /// Looked at without a pause while the filesystem writes it out, on whichever directory tests have.
+    /// Polls `stat` without a pause while the filesystem of the temporary directory writes the file back.
     #[test]
     fn a_file_has_its_blocks_while_it_is_written_out() {
         use std::os::unix::fs::FileExt;
         const BYTES: usize = 1 << 20;
-        // An overlay hides that ext4 lies below it.
+        // On overlayfs, statfs does not show that ext4 lies below.
         if rustix::fs::statfs(std::env::temp_dir()).unwrap().f_type == libc::OVERLAYFS_SUPER_MAGIC {
             return eprintln!("skipped: needs a temporary directory outside an overlay");
         }

@@ -1,6 +1,6 @@
 //! The set-uid helper through which an ordinary user unmounts: `fusermount3`, or `fusermount` of FUSE 2.
 //!
-//! fuser runs it to mount. It is looked for in the same places here, so a user who could mount can unmount.
+//! fuser runs the helper to mount. This module searches the same places, so a user who could mount can unmount.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,11 +11,11 @@ use crate::error::{Error, Kind, Result};
 
 const NAMES: [&str; 2] = ["fusermount3", "fusermount"];
 
-/// Finds the helper, or says what is missing.
+/// Returns the helper's path, or an error that says what is missing.
 pub fn find() -> Result<PathBuf> {
     let can_run = |path: &PathBuf| path.is_file() && rustix::fs::access(path, Access::EXEC_OK).is_ok();
     if let Some(path) = std::env::var_os("FUSERMOUNT_PATH").map(PathBuf::from) {
-        // A bare name is looked for when it is run.
+        // A name without a directory is searched for in PATH when it is run.
         if path.components().count() > 1 && !can_run(&path) {
             let sentence =
                 format!("FUSERMOUNT_PATH is {}, which is not an executable file (unset it)", path.display());

@@ -1,6 +1,6 @@
-//! A file by its handle: what its filesystem calls it, whatever its name is. It is found without the directories that lead to it.
+//! File handles (name_to_handle_at(2)), which identify a file whatever its name, and open it without a path lookup.
 //!
-//! INVARIANT: the kernel reads and writes a handle inside of [`Raw`] alone, which has as many bytes as it is told.
+//! INVARIANT: the kernel reads and writes a handle only inside a `RawHandle`, which has at least `length` bytes.
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -9,7 +9,7 @@ use super::dir::Dir;
 use super::file::{Attr, stat};
 use crate::error::{Error, Result};
 
-/// As many as ext4, XFS and tmpfs need, and btrfs without its subvolume; a longer one is none.
+/// Enough for ext4, XFS, tmpfs, and btrfs without its subvolume. A longer handle is treated as unknown.
 const MOST_BYTES: usize = 12;
 /// The most that any filesystem needs: `MAX_HANDLE_SZ`.
 const LONG_BYTES: usize = 128;
@@ -26,22 +26,22 @@ struct Raw {
     bytes: [u8; LONG_BYTES],
 }
 
-/// What a filesystem calls a file, for good: another file never has the same.
+/// A filesystem's permanent identifier of a file. No other file ever gets the same handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FileHandle {
-    /// 0: none.
+    /// 0 if the handle is unknown.
     length: u8,
     kind: u8,
     bytes: [u8; MOST_BYTES],
 }
 
 impl FileHandle {
-    /// Whether there is one.
+    /// Whether this is a real handle, rather than the default that stands for an unknown one.
     pub fn is_known(self) -> bool {
         self.length > 0
     }
 
-    /// As it is kept in a file: its kind and its bytes, or nothing.
+    /// Encodes the handle for storage, as its type and its bytes. An unknown handle has no bytes.
     pub fn to_bytes(self) -> Vec<u8> {
         self.encode(&mut [0; _]).to_vec()
     }
@@ -53,7 +53,7 @@ impl FileHandle {
         &buffer[..usize::from(self.length) + usize::from(self.is_known())]
     }
 
-    /// What was kept; none where it cannot be one.
+    /// The inverse of [`FileHandle::to_bytes`]. Bytes that cannot be a handle give the unknown handle.
     pub fn from_bytes(kept: &[u8]) -> FileHandle {
         let Some((kind, kept)) = kept.split_first().filter(|(_, kept)| kept.len() <= MOST_BYTES) else {
             return FileHandle::default();
@@ -64,7 +64,7 @@ impl FileHandle {
     }
 }
 
-/// Opens files of one filesystem by their handles, where that has them and this process may.
+/// Opens the files of one filesystem by their handles, if it has handles and this process may use them.
 #[derive(Debug)]
 pub struct Handles {
     on: Option<OwnedFd>,
@@ -73,7 +73,7 @@ pub struct Handles {
 }
 
 impl Handles {
-    /// Those of the filesystem of a directory.
+    /// Prepares to open files on the filesystem of `dir`, and tests whether that works.
     pub fn on(dir: &Dir) -> Handles {
         let all = Handles { on: dir.as_fd().try_clone_to_owned().ok(), subvolume: Vec::new() };
         match all.long_of(dir).filter(|handle| matches!(all.open_long(handle), Ok(Some(_)))).as_deref() {
@@ -101,12 +101,12 @@ impl Handles {
         FileHandle::from_bytes(&handle)
     }
 
-    /// Opens a file for reading, with a name or without; `None` where it is gone.
+    /// Opens a file for reading, even if it has been unlinked. `None` if it is gone, or the handle is unknown.
     pub fn open(&self, handle: FileHandle) -> Result<Option<File>> {
         self.open_short(handle, READ)
     }
 
-    /// The attributes of a file, with a name or without; `None` once its filesystem has freed it. No lease hinders this.
+    /// The attributes of a file, even an unlinked one; `None` once it is freed. A file lease does not block this call.
     pub(crate) fn stat(&self, handle: FileHandle) -> Result<Option<Attr>> {
         self.open_short(handle, libc::O_PATH | libc::O_CLOEXEC)?.map(|file| stat(&file)).transpose()
     }
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use std::io::{Read, Write};
 
-    /// Root's alone; elsewhere there are no handles, and nothing is found.
+    /// Only root can open by handle. For other users the test checks that no handle is known.
     #[test]
     fn a_file_is_found_by_its_handle_under_any_name_until_it_has_none() {
         let above = tempfile::tempdir().unwrap();

@@ -18,14 +18,14 @@ use super::thread_status::ThreadStatus;
 
 /// The ID of a user or group that is not known. No file has it.
 pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
-/// A container with more mounts gets no mapping.
+/// A container with this many mounts or more gets no mapping.
 const MOST_MOUNTS: usize = 1024;
 /// Room for about a hundred ranges of IDs.
 const MOST_MAP_BYTES: usize = 4096;
 
 /// The user and group with which a thread accesses files; `None` if it is gone or outside this PID namespace.
 ///
-/// Also `None` for a kernel thread. Those of the NFS server, for one, act for other users while /proc shows root.
+/// Also `None` for a kernel thread: the NFS server's threads, for example, act for other users while /proc shows root.
 pub(crate) fn ids_of(tid: u32) -> Option<(u32, u32)> {
     let status = ThreadStatus::of(tid);
     // The columns are the real, effective, saved and filesystem ID.
@@ -33,7 +33,7 @@ pub(crate) fn ids_of(tid: u32) -> Option<(u32, u32)> {
     for_files("Uid").zip(for_files("Gid")).filter(|_| status.number("Kthread") == Some(0))
 }
 
-/// Whether /proc numbers threads as this process's PID namespace does. Otherwise [`ids_of`] would read of another thread.
+/// Whether /proc belongs to this process's PID namespace. Otherwise [`ids_of`] would read the wrong thread's status.
 pub(crate) fn has_own_proc() -> bool {
     ThreadStatus::own().numbers("NSpid").is_some_and(|numbers| numbers.len() == 1)
 }
@@ -43,8 +43,8 @@ pub(crate) fn has_own_proc() -> bool {
 pub(crate) struct Container(u64);
 
 impl Container {
-    /// The container of a thread. A namespace that another user made is none: that user could hide the mount that a request came
-    /// through, and so choose the mapping.
+    /// The container of a thread. `None` for a namespace that a user other than root has made: that user could hide the
+    /// mount that a request came through, and so choose the mapping.
     ///
     /// Blocks while the thread is in execve(2), so it must not be called for a close.
     #[expect(unsafe_code, reason = "rustix does not have these ioctls")]
@@ -144,7 +144,7 @@ pub(crate) struct Mapping {
     pub(super) groups: IdMap,
 }
 
-/// Ranges of IDs: the first on files, the first on the host, and how many.
+/// Ranges of IDs, each as its first ID on files, its first ID on the host, and its length.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct IdMap(pub(super) Vec<[u32; 3]>);
 
@@ -157,7 +157,7 @@ impl IdMap {
         ranges.map(range).collect::<Option<_>>().map(IdMap)
     }
 
-    /// The ID that files have for this one of the host.
+    /// Translates an ID of the host to the ID on files, or to `UNKNOWN_ID` if no range has it.
     pub(super) fn on_files(&self, host_id: u32) -> u32 {
         let translate = |&[on_files, on_host, count]: &[u32; 3]| {
             on_files.checked_add(host_id.checked_sub(on_host).filter(|offset| *offset < count)?)
@@ -165,7 +165,7 @@ impl IdMap {
         self.0.iter().find_map(translate).unwrap_or(UNKNOWN_ID)
     }
 
-    /// Whether this ID of a file has one on the host.
+    /// Whether an ID on files maps to an ID of the host.
     pub(super) fn covers(&self, file_id: u32) -> bool {
         self.0
             .iter()

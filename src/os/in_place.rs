@@ -1,4 +1,4 @@
-//! Whether a filesystem writes a change over what it changes, or to new blocks, of which a full disk has none.
+//! Copy-on-write in btrfs, which writes each change to new blocks, and so cannot overwrite a file on a full disk.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -11,7 +11,7 @@ use crate::error::Result;
 /// The magic number of btrfs.
 const BTRFS: u64 = 0x9123_683E;
 
-/// Whether what is deleted is free only some time later; `false` where the filesystem cannot be asked.
+/// Whether deleted space becomes free only some time later, as on btrfs. `false` if statfs fails.
 pub fn frees_late(fd: impl AsFd) -> bool {
     rustix::fs::fstatfs(fd).is_ok_and(|found| found.f_type as u64 == BTRFS)
 }
@@ -21,7 +21,7 @@ pub fn is_moved_by_changes(file: &File) -> Result<bool> {
     Ok(frees_late(file) && !flags(file)?.contains(IFlags::NOCOW))
 }
 
-/// Has an empty file's changes stay where it is, as far as its filesystem needs to be told.
+/// Turns copy-on-write off for an empty file on btrfs (NOCOW). Does nothing on other filesystems.
 pub fn keep_in_place(file: &File) -> Result<()> {
     if !is_moved_by_changes(file)? {
         return Ok(());

@@ -28,7 +28,7 @@ pub(crate) enum Feature {
     Resend,
     Epoch,
     Prune,
-    /// An invalidation drops a cached miss.
+    /// Invalidating an entry drops a cached miss (a negative dentry).
     MissInvalidation,
     /// An invalidation drops a cached name, or cached attributes.
     Invalidation,
@@ -44,7 +44,7 @@ impl Feature {
         Self::Invalidation,
     ];
 
-    /// Its name in the status.
+    /// The feature's name in the status.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Passthrough => "passthrough",
@@ -56,7 +56,7 @@ impl Feature {
         }
     }
 
-    /// Its name, the release that brought it, and what its absence costs.
+    /// A sentence with the feature's name, the Linux release that has it, and what its absence costs.
     pub(crate) fn describe(self) -> String {
         let (release, cost) = match self {
             Self::Passthrough => ("6.9", "the daemon copies all data, which is slower"),
@@ -74,7 +74,7 @@ impl Feature {
     }
 }
 
-/// What the mount has found missing. Distributions backport features, so the release number does not tell.
+/// The features that the mount has found missing. Distributions backport features, so the release number does not tell.
 static MISSING: [AtomicBool; Feature::ALL.len()] = [const { AtomicBool::new(false) }; _];
 
 /// Records that the kernel lacks a feature.
@@ -82,12 +82,10 @@ pub(crate) fn note_missing(feature: Feature) {
     MISSING[feature as usize].store(true, Ordering::Relaxed);
 }
 
-/// Whether the kernel was found to lack a feature.
 pub(crate) fn lacks(feature: Feature) -> bool {
     MISSING[feature as usize].load(Ordering::Relaxed)
 }
 
-/// The features that the kernel was found to lack.
 pub(crate) fn missing() -> Vec<Feature> {
     Feature::ALL.into_iter().filter(|feature| lacks(*feature)).collect()
 }
@@ -132,7 +130,7 @@ pub(crate) struct Limits {
 
 static LIMITS: OnceLock<Limits> = OnceLock::new();
 
-/// Records what the probe has found.
+/// Records the limits that the daemon's probe of the kernel has found. Only the first call counts.
 pub(crate) fn note_limits(limits: Limits) {
     LIMITS.get_or_init(|| limits);
 }
@@ -154,7 +152,7 @@ pub fn longest_fuse_name() -> usize {
     if limits().takes_long_names { 4095 } else { SHORT_NAME_BYTES }
 }
 
-/// The first two numbers of the kernel's release; zeros for one that has none.
+/// The major and minor number of the kernel's release; 0 for a number that cannot be parsed.
 pub(super) fn release() -> (u32, u32) {
     numbers_of(&release_name())
 }
@@ -164,8 +162,8 @@ fn numbers_of(release: &str) -> (u32, u32) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Whether a file is on a filesystem that may stand on another one, as an overlay does: the kernel counts how many do, and
-/// stops at two (`FILESYSTEM_MAX_STACK_DEPTH`).
+/// Whether a file is on a filesystem that may be stacked on another, such as overlayfs. The kernel allows two levels of
+/// stacking (`FILESYSTEM_MAX_STACK_DEPTH`).
 pub fn is_stacked(fd: impl AsFd) -> Result<bool> {
     const OVERLAYFS: u64 = 0x794c_7630;
     const ECRYPTFS: u64 = 0xf15f;

@@ -1,5 +1,5 @@
-//! Who else has a file open: asked by taking a lease on it, which is given back at once. Who has a part of one open: told by
-//! a lock on that part.
+//! Finds out whether other processes have a file open, by taking a file lease (F_SETLEASE) and releasing it at once. Also
+//! locks ranges of a file, which shows who uses a part of it.
 //!
 //! INVARIANT: fcntl is called with commands that take a number, so it touches no memory, or with a lock that outlives the call.
 
@@ -18,9 +18,9 @@ pub(super) fn fcntl(file: &File, command: libc::c_int, argument: libc::c_int) ->
     if done < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Whether such a lease conflicts with what others have open; `false` where the filesystem knows no leases.
+/// Whether a lease of this type conflicts with another open of the file; `false` if the filesystem has no leases.
 fn conflicts(file: &File, lease: libc::c_int) -> bool {
-    // Who opens the file at this very moment has its holder told by a signal: by one that is ignored, or it would end.
+    // An open during the lease signals its holder. SIGIO would kill the daemon, so use SIGURG, which is ignored.
     let asked = fcntl(file, F_SETSIG, libc::SIGURG).and_then(|()| fcntl(file, libc::F_SETLEASE, lease));
     match asked {
         Err(e) => e.raw_os_error() == Some(libc::EAGAIN),
@@ -33,27 +33,27 @@ fn conflicts(file: &File, lease: libc::c_int) -> bool {
     }
 }
 
-/// Whether anybody has a file open for writing. It must be open for reading alone.
+/// Whether any process has the file open for writing. `file` itself must be read-only.
 pub fn is_written(file: &File) -> bool {
     conflicts(file, libc::F_RDLCK)
 }
 
-/// Whether anybody else has a file open. It must be open for reading and writing.
+/// Whether the file is open other than through `file`, which must be open for reading and writing.
 pub fn is_open_elsewhere(file: &File) -> bool {
     conflicts(file, libc::F_WRLCK)
 }
 
-/// How a stretch of a file is locked.
+/// The type of a lock on a byte range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RangeLock {
-    /// Beside others that do so. The file must be open for reading.
+    /// A lock that other shared locks may overlap. The file must be open for reading.
     Shared,
-    /// By this open file alone. It must be open for writing.
+    /// An exclusive lock. The file must be open for writing.
     Alone,
 }
 
-/// Locks a stretch of a file, without waiting, until the open file and all copies of its descriptor are closed; whether it
-/// was free. Of no bytes there is nothing to lock.
+/// Locks a byte range without waiting, and returns whether it got the lock. The lock lasts until all copies of the
+/// descriptor are closed. An empty range always succeeds.
 pub fn lock_range(file: &File, how: RangeLock, offset: u64, bytes: u64) -> Result<bool> {
     if bytes == 0 {
         return Ok(true);
@@ -64,7 +64,7 @@ pub fn lock_range(file: &File, how: RangeLock, offset: u64, bytes: u64) -> Resul
         l_whence: libc::SEEK_SET as libc::c_short,
         l_start: offset as libc::off_t,
         l_len: bytes as libc::off_t,
-        // The lock is the open file's, not the process's.
+        // An OFD lock belongs to the open file, not to a process.
         l_pid: 0,
     };
     #[allow(unsafe_code)]

@@ -27,7 +27,7 @@ pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
     let random = super::kernel::boot_id().get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
     1 << 31 | random.unwrap_or(u32::MAX) >> 2
 });
-/// `CAP_DAC_READ_SEARCH` opens any file of a filesystem by its handle, and `CAP_LEASE` takes leases on the files of others.
+/// The capabilities that bar a borrower: `CAP_DAC_READ_SEARCH` opens any file by handle, `CAP_LEASE` leases any file.
 const DANGEROUS: u64 = 1 << 2 | 1 << 28;
 
 /// The user namespace that defines the mount's idmapping.
@@ -41,7 +41,7 @@ impl Users {
             return Err(Error::new(Kind::Unsupported, "it needs root, and the daemon's own /proc"));
         }
         let failed = |e| Error::os("cannot create a user namespace", e);
-        // A process with several threads cannot make one for itself. The child's namespace stays in /proc until it is waited for.
+        // A process with threads cannot unshare a user namespace. A child's namespace stays in /proc until it is reaped.
         // SAFETY: the child has a copy of the memory, as after fork(2), and only exits.
         let child = unsafe {
             match libc::syscall(libc::SYS_clone, libc::c_long::from(libc::CLONE_NEWUSER), 0, 0, 0, 0) {
@@ -66,7 +66,7 @@ impl Users {
         let how =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         let tree = open_tree(dir.as_fd(), "", how).map_err(failed)?;
-        // Once it has no owner, not even root may open a private directory.
+        // Open it before the idmapping is set: even root may not open a private directory that has no owner.
         let opened = rustix::fs::openat(&tree, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
             .map_err(failed)?;
         let limits = libc::MOUNT_ATTR_RDONLY
@@ -132,7 +132,7 @@ pub(crate) fn has_unread(socket: &OwnedFd) -> bool {
     done == 0 && bytes > 0
 }
 
-/// Whether a lent descriptor gives a thread no power that it lacks. One that the daemon cannot see gets none.
+/// Whether a lent descriptor would give a thread no new power. False for a thread that the daemon cannot see.
 pub(crate) fn may_borrow(tid: u32) -> bool {
     let status = ThreadStatus::of(tid);
     let Some((permitted, effective)) = status.mask("CapPrm").zip(status.mask("CapEff")) else { return false };

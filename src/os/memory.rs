@@ -3,11 +3,10 @@
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-/// A limit of this process's memory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MemoryLimit {
     pub(crate) bytes: u64,
-    /// The file that gives it.
+    /// The file in /proc or in the cgroup filesystem from which the limit was read.
     pub(crate) source: PathBuf,
 }
 
@@ -36,7 +35,7 @@ pub(crate) fn release_free_pages() {
     unsafe { libc::malloc_trim(0) };
 }
 
-/// Other C libraries have no such call.
+/// Does nothing, since only glibc has malloc_trim(3).
 #[cfg(not(target_env = "gnu"))]
 pub(crate) fn release_free_pages() {}
 
@@ -89,7 +88,7 @@ fn limit_below(root: &Path, process: &str) -> Option<MemoryLimit> {
         };
         let groups = Path::new(path).ancestors().map(|group| root.join(top).join(group));
         for source in groups.flat_map(|group| files.iter().map(move |file| group.join(file))) {
-            // No limit is the word `max`.
+            // Without a limit the file holds the word `max`, which does not parse.
             let bytes = read_to_string(&source).ok().and_then(|text| text.trim().parse().ok());
             limits.extend(bytes.map(|bytes| MemoryLimit { bytes, source }));
         }

@@ -1,7 +1,7 @@
 //! The system calls that the store makes, each below one directory descriptor.
 //!
-//! Every path is resolved with openat2 (beneath the directory, no symbolic links, no other mount), so a link that
-//! somebody plants in the store leads nowhere. Nothing here knows what a record is.
+//! Every path is resolved with openat2 (beneath the directory, no symbolic links, no other mount), so a link that somebody
+//! plants in the store leads nowhere. This module does not depend on the format of records.
 
 pub mod access;
 pub mod acl;

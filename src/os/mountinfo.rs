@@ -1,4 +1,4 @@
-//! `/proc/self/mountinfo`: what is mounted where, without asking any filesystem (a dead one would not answer).
+//! Reads `/proc/self/mountinfo`. That sends no request to any filesystem, so it works even if a mount is dead.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -7,51 +7,47 @@ use std::path::{Path, PathBuf};
 use super::mounts;
 use crate::error::{Error, Result};
 
-/// The filesystem type of our mounts.
+/// The filesystem type of fencefs mounts.
 pub(crate) const FSTYPE: &str = "fuse.fencefs";
 
-/// One mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MountEntry {
-    /// Its number.
     pub(crate) id: u64,
-    /// The number of the mount that it is on.
+    /// The ID of the parent mount.
     pub(crate) parent: u64,
-    /// Device: major and minor number.
+    /// The device's major and minor number.
     pub(crate) device: (u32, u32),
-    /// The directory of its filesystem that it shows.
+    /// The directory of the filesystem that is the root of this mount.
     pub(crate) root: PathBuf,
-    /// Whether it or its filesystem is read-only.
+    /// Whether the mount or its filesystem is read-only.
     pub(crate) is_read_only: bool,
-    /// The group of mounts that it shares mount events with.
+    /// The group of mounts with which this mount shares mount events.
     pub(crate) peer_group: Option<u64>,
-    /// Whether it receives the mount events of another group.
+    /// Whether this mount receives the mount events of another group.
     pub(crate) is_slave: bool,
-    /// Where it is mounted.
     pub(crate) mountpoint: PathBuf,
-    /// Its type, for instance `fuse.fencefs`.
+    /// The filesystem's type, for instance `fuse.fencefs`.
     pub(crate) fstype: String,
-    /// Its source; of our mounts, the canonical path of the store.
+    /// The mount's source. For a fencefs mount it is the canonical path of the store.
     pub(crate) source: PathBuf,
 }
 
 impl MountEntry {
-    /// Whether it is one of ours.
     pub(crate) fn is_fencefs(&self) -> bool {
         self.fstype == FSTYPE
     }
 
-    /// Whether it is a mount of this store.
+    /// Whether this is a fencefs mount of `store`.
     pub(crate) fn is_of(&self, store: &Path) -> bool {
         self.is_fencefs() && self.source == store
     }
 
-    /// Whether it is mounted on the root of `below`, and so hides it.
+    /// Whether this mount is on the root of `below`, and so hides it.
     pub(crate) fn covers(&self, below: &MountEntry) -> bool {
         self.parent == below.id && self.id != below.id && self.mountpoint == below.mountpoint
     }
 
-    /// Unmounts one of our mounts at once, also with files open. What has come to its place since stays.
+    /// Unmounts this fencefs mount lazily, even with files open. Another mount that has taken its place since stays.
     pub(crate) fn detach(&self) -> Result<()> {
         mounts::detach_as_any_user(&self.mountpoint, self.device.1).map(drop)
     }
@@ -64,19 +60,19 @@ pub(crate) fn read() -> Result<Vec<MountEntry>> {
     Ok(parse(&text))
 }
 
-/// The mount that is seen at this very path: the last one there that no other is mounted on. The order alone does not tell, because
-/// a new mount can be put beneath an older one.
+/// The mount that is visible at exactly this path: the last one there that no other mount covers. The order alone does not
+/// tell, because a new mount can be put beneath an older one.
 pub(crate) fn topmost<'a>(mounts: &'a [MountEntry], mountpoint: &Path) -> Option<&'a MountEntry> {
     let here = || mounts.iter().rev().filter(|m| m.mountpoint == mountpoint);
     here().find(|m| !here().any(|above| above.covers(m)))
 }
 
-/// Like [`topmost`], of the mounts as they are now.
+/// Like [`topmost`], but reads the current mounts.
 pub(crate) fn at(mountpoint: &Path) -> Result<Option<MountEntry>> {
     Ok(topmost(&read()?, mountpoint).cloned())
 }
 
-/// The mount that is seen at this very path now, if it is one of ours.
+/// The mount that is now visible at exactly this path, if it is a fencefs mount.
 pub(crate) fn fencefs_at(mountpoint: &Path) -> Result<Option<MountEntry>> {
     Ok(at(mountpoint)?.filter(MountEntry::is_fencefs))
 }
@@ -86,7 +82,7 @@ pub(crate) fn containing<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'
     path.ancestors().find_map(|dir| topmost(mounts, dir))
 }
 
-/// Parses mountinfo; a line that is not understood is left out, since it cannot be one of ours.
+/// Parses mountinfo. A line that does not parse is left out, since it cannot be a fencefs mount.
 pub(crate) fn parse(text: &[u8]) -> Vec<MountEntry> {
     text.split(|b| *b == b'\n').filter_map(parse_line).collect()
 }
@@ -120,7 +116,7 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     })
 }
 
-/// Takes back the kernel's `\ooo` for space, tab, newline, backslash and `#`.
+/// Decodes the kernel's octal escapes (`\ooo`) of space, tab, newline, backslash and `#`.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;

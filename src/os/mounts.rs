@@ -16,10 +16,10 @@ use crate::error::{Error, Kind, Result};
 
 /// `MOVE_MOUNT_BENEATH`, of Linux 6.5.
 const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
-/// Options that are the kernel's of each filesystem, not of a mount of it.
+/// The options that the kernel applies to the superblock, rather than to one mount of it.
 const OF_THE_FILESYSTEM: [&str; 3] = ["ro", "sync", "dirsync"];
 
-/// A mount without a place.
+/// Creates a FUSE mount for the connection `device` that is not attached to any mountpoint yet.
 pub(crate) fn detached(
     device: &OwnedFd,
     store: &Path,
@@ -52,26 +52,26 @@ pub(crate) fn detached(
     fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }
 
-/// The number of the connection of what is mounted at a place, if it is one.
+/// The number of the FUSE connection that is mounted at `mountpoint`, which is the minor number of its device.
 pub(crate) fn number_at(mountpoint: &Path) -> rustix::io::Result<u32> {
     number_of(&root_of(mountpoint)?)
 }
 
-/// The root of what is mounted at a place, whoever serves it.
+/// Opens the root of the mount at `mountpoint` with O_PATH, which needs no live daemon.
 fn root_of(mountpoint: &Path) -> rustix::io::Result<OwnedFd> {
     rustix::fs::openat(CWD, mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// The number of a mount's connection. Its daemon is not asked: there may be none.
+/// The number of a mount's FUSE connection. This sends no request, since the mount may have no daemon.
 pub(crate) fn number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let stat = rustix::fs::statx(mount, "", flags, StatxFlags::TYPE)?;
-    // What has a disk has another first number.
+    // A FUSE mount has the major number 0, unlike a filesystem on a block device.
     if stat.stx_dev_major == 0 { Ok(stat.stx_dev_minor) } else { Err(Errno::NODEV) }
 }
 
-/// Gives a mount its place, over what is there, or instead of the dead mount of the connection `replaced`. Nobody sees the directory
-/// below meanwhile, where the kernel can exchange them (Linux 6.5).
+/// Attaches a mount at `mountpoint`, on top of what is there, or in place of the dead mount of the connection `replaced`.
+/// From Linux 6.5 the new mount goes beneath the dead one first, so the directory below is never visible.
 pub(crate) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u32>) -> Result<()> {
     let place = |flags: MoveMountFlags| {
         let flags = flags | MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
@@ -82,7 +82,7 @@ pub(crate) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u
     step!("mount.beneath");
     let done = match exchange {
         Some((number, Ok(()))) => {
-            // From here it is seen, and must not be busy by us.
+            // The new mount is about to become visible, and this descriptor must not keep it busy.
             drop(mount);
             detach(mountpoint, number).map(drop)
         }
@@ -102,19 +102,19 @@ pub(crate) fn drop_unused_entries(mountpoint: &Path, connection: u32) -> Result<
         return Err(Error::new(Kind::NotFound, format!("{what}: it is unmounted or covered here")));
     }
     let context = fspick(&root, "", FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC);
-    // The context does not keep the mount busy, as its root does.
+    // Unlike the descriptor of the root, the context does not keep the mount busy.
     drop(root);
     fsconfig_reconfigure(context.map_err(failed)?).map_err(failed)
 }
 
-/// Detaches the mount of a connection from a place, also with files open; whether it was there. What covers it, or came there since it
-/// was unmounted, is somebody else's and stays.
+/// Lazily unmounts the FUSE connection's mount at `mountpoint`, even with files open, and returns whether it was there. Any
+/// other mount that covers it or has replaced it stays.
 pub fn detach(mountpoint: &Path, connection: u32) -> rustix::io::Result<bool> {
     let root = root_of(mountpoint)?;
     if number_of(&root) != Ok(connection) {
         return Ok(false);
     }
-    // By its root and not by its path: at the path there may be another one by now.
+    // Unmount through the descriptor, because another mount may be at the path by now.
     match unmount(format!("/proc/self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
         Err(Errno::INVAL) => Ok(false),
         done => done.map(|()| true),

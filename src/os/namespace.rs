@@ -1,9 +1,9 @@
-//! Where this process runs, as far as it matters for whom it can tell from whom.
+//! The PID namespace of this process, which decides whether the daemon can tell its callers apart.
 
-/// The namespace of processes that the machine starts with, whose numbers every process has.
+/// The machine's initial PID namespace, in which every process has an ID.
 const FIRST: &str = "pid:[4026531836]";
 
-/// Whether every process of the machine has a number here. Where it has none, the kernel calls it 0.
+/// Whether this process is in the initial PID namespace. In any other, FUSE reports callers from outside as process 0.
 pub fn numbers_every_process() -> bool {
     std::fs::read_link("/proc/self/ns/pid").map_or(true, |namespace| namespace.as_os_str() == FIRST)
 }

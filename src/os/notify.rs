@@ -38,7 +38,7 @@ pub(crate) fn resend(device: BorrowedFd<'_>) -> Result<()> {
 }
 
 /// Tells the kernel to send no interrupts on this connection. `request` must have been read through `device`, and not
-/// be answered yet. Without interrupts, [`resend`] cannot meet CVE-2026-64265.
+/// be answered yet. Without interrupts, [`resend`] cannot trigger CVE-2026-64265.
 pub(crate) fn refuse_interrupts(device: BorrowedFd<'_>, request: u64) -> Result<()> {
     // A request's number with the lowest bit set stands for its interrupt.
     let answer = [&16_u32.to_ne_bytes()[..], &(-libc::ENOSYS).to_ne_bytes(), &(request | 1).to_ne_bytes()];
@@ -49,7 +49,7 @@ pub(crate) fn refuse_interrupts(device: BorrowedFd<'_>, request: u64) -> Result<
 /// Makes the kernel look every cached entry up again before it uses it (Linux 6.16).
 pub(crate) fn raise_epoch(device: BorrowedFd<'_>) -> Result<()> {
     step!("kernel.epoch");
-    // The kernel may also have accepted it without an effect.
+    // A kernel may accept this notification without any effect, so the probe's finding counts, not the write's result.
     let sent = if kernel::lacks(Feature::Epoch) { Err(Errno::INVAL) } else { send(device, INC_EPOCH, &[]) };
     sent.map_err(|e| Error::os("cannot invalidate all cached entries", e))
 }

@@ -15,7 +15,7 @@ use rustix::process::{PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_send_signal};
 
 use crate::error::{Error, Result};
 
-/// This very program, also after its file was replaced.
+/// The path of the running executable, which works even after its file was replaced.
 pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// The path by which this program was started.
@@ -23,13 +23,13 @@ pub(crate) fn installed_program() -> Result<PathBuf> {
     std::env::current_exe().map_err(|e| Error::os("cannot find the fencefs program", e))
 }
 
-/// Whether two paths lead to one file, or both to none.
+/// Whether two paths lead to the same file, or neither exists.
 pub(crate) fn is_same_file(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
     let file = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
     file(a.as_ref()) == file(b.as_ref())
 }
 
-/// A process that is never confused with a later one of the same ID.
+/// Another process, referred to by a pidfd, so that it is never confused with a later process of the same ID.
 #[derive(Debug)]
 pub(crate) struct OtherProcess {
     pub(crate) pid: u32,
@@ -49,7 +49,7 @@ impl OtherProcess {
         rustix::io::retry_on_intr(|| poll(&mut polled, wait.as_ref())).is_ok_and(|ready| ready > 0)
     }
 
-    /// Sends a signal. A process that has ended needs none.
+    /// Sends a signal. Succeeds also if the process has already ended.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         match pidfd_send_signal(&self.pidfd, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),

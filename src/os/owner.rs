@@ -1,7 +1,8 @@
 //! The owner's access to a file whose mode denies it.
 //!
-//! A record has its value's mode, and a daemon without root is bound by that: it could not name a read-only value in its attribute, nor
-//! validate an unreadable one. So after EACCES it adds the owner's read and write bits for one call. A crash in between leaves them set.
+//! A record has its value's mode, which binds a daemon without root: it could neither set the xattr of a read-only value
+//! nor validate an unreadable one. So after EACCES it adds the owner's read and write bits for one call. A crash in between
+//! leaves them set.
 //!
 //! Only root can copy a store that has such files, or check it on a read-only disk.
 
@@ -11,10 +12,10 @@ use parking_lot::RwLock;
 use rustix::fs::{FileType, Mode};
 use rustix::io::{Errno, Result};
 
-/// Written while a mode has been widened.
+/// Locked for writing while any file's mode is temporarily widened.
 static MODES: RwLock<()> = RwLock::new(());
 
-/// Makes a call that reads or sets a mode, at a moment when all modes are the true ones.
+/// Makes a call that reads or sets a mode, while no file's mode is temporarily widened.
 pub(super) fn with_true_modes<T>(call: impl FnOnce() -> T) -> T {
     let _unwidened = MODES.read();
     call()
@@ -28,7 +29,7 @@ pub(super) fn as_owner<T>(file: impl AsFd, mut call: impl FnMut() -> Result<T>) 
     }
 }
 
-/// Repeats a call that was denied. The file may be open with O_PATH.
+/// Repeats a denied call with the owner's read and write bits added to the file's mode. `file` may be open with O_PATH.
 pub(super) fn widened<T>(file: impl AsFd, call: impl FnOnce() -> Result<T>) -> Result<T> {
     let _alone = MODES.write();
     let stat = rustix::fs::fstat(&file)?;

@@ -1,7 +1,7 @@
-//! What a daemon gives up before it serves anybody, so that a fault in it is worth less to whoever finds it.
+//! Drops the privileges that a daemon does not need before it serves, which limits the harm of an exploited bug.
 //!
-//! All of this is a thread's own and handed to those that it starts: to be called by the main thread, before there are
-//! others.
+//! Capabilities belong to a thread, and new threads inherit them. So the main thread must call these functions before it
+//! starts any other.
 //!
 //! # What fencefs enforces (docs/reference/operations.md)
 //!
@@ -23,10 +23,10 @@
 use rustix::process::DumpableBehavior;
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
-/// What of root's powers a daemon uses. Values belong to whoever wrote them, with their modes; the kernel asks for
-/// `SYS_ADMIN` at each file that it is to pass through, and at the end of the mount; how a caller ended is told to those who
-/// might trace it; the store is to have what is left of a full disk, and a thread to go before others.
-/// `LEASE` tells whether another user's file has stayed open from the last daemon, and `LINUX_IMMUTABLE` stops its writer.
+/// The capabilities that a root daemon needs. Five of them let it manage values that have their writers' owners and modes.
+/// `SYS_ADMIN` registers passthrough files and unmounts. `SYS_PTRACE` shows how a caller ended, `SYS_RESOURCE` gives the
+/// store a full disk's reserved blocks, and `SYS_NICE` raises a thread's priority. `LEASE` tells whether another user's
+/// file has stayed open from the last daemon, and `LINUX_IMMUTABLE` stops its writer.
 const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::DAC_READ_SEARCH)
@@ -38,14 +38,15 @@ const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::SYS_PTRACE)
     .union(CapabilitySet::SYS_RESOURCE);
-/// And to hand its mount on: answers pass through a socket that takes larger ones than anybody's.
+/// Needed for a hand-over, whose answers pass through a socket with a buffer above the system's limit (SO_SNDBUFFORCE).
 const USED_TO_HAND_ON: CapabilitySet = CapabilitySet::NET_ADMIN;
 /// The options of `docker run` that let a container mount. Docker's AppArmor profile forbids all mounts.
 /// The last two capabilities let the daemon recognise a killed writer, and hand its mount over.
 pub(crate) const CONTAINER_OPTIONS: &str = "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cap-add SYS_PTRACE --cap-add NET_ADMIN";
 
-/// Keeps what a daemon uses. Its memory has values and perhaps a password: it leaves no core, and another process of the
-/// same user does not read it. A user's daemon has no powers, and unmounts through fusermount3, which must get root's.
+/// Drops the other capabilities, and makes the process undumpable, since its memory has values and perhaps a password. An
+/// ordinary user's daemon has no capabilities to drop, and must not set no_new_privs: it unmounts through set-uid
+/// fusermount3.
 pub(crate) fn keep_what_a_daemon_uses(is_supervised: bool) {
     if is_root() {
         keep(if is_supervised { USED | USED_TO_HAND_ON } else { USED });
@@ -63,17 +64,17 @@ pub(crate) fn can_mount() -> bool {
         .map_or(is_root(), |has| has.effective.contains(CapabilitySet::SYS_ADMIN))
 }
 
-/// Whether a set-uid helper could gain the capability to mount. A daemon of root lets no helper gain any.
+/// Whether a set-uid helper could gain the capability to mount. A root daemon sets no_new_privs, so its helpers cannot.
 pub(crate) fn helper_can_mount() -> bool {
     !is_root() && rustix::thread::capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN).unwrap_or(true)
 }
 
-/// Keeps nothing.
+/// Drops all capabilities.
 pub(crate) fn keep_none() {
     keep(CapabilitySet::empty());
 }
 
-/// No program that is started later gets more either.
+/// Drops all capabilities except `used`, and sets no_new_privs, so that no program started later gains any.
 fn keep(used: CapabilitySet) {
     tell("cannot set no_new_privs", rustix::thread::set_no_new_privs(true));
     let kept = rustix::thread::capabilities(None).and_then(|has| {
@@ -84,7 +85,7 @@ fn keep(used: CapabilitySet) {
     tell("cannot drop its unneeded capabilities", kept);
 }
 
-/// A mount is worth more than any of this.
+/// Only logs a failure, since serving the mount matters more than dropping privileges.
 fn tell(what: &str, done: rustix::io::Result<()>) {
     if let Err(e) = done {
         log::warn!("this process {what}: {e}");

@@ -1,9 +1,9 @@
-//! Processes and processors. Of a process that calls: is this thread of it, and how did it end.
+//! Facts about processes and processors, above all about callers: which process a thread belongs to, and how it ended.
 //!
-//! INVARIANT: nothing that is read of a caller waits for a caller. A process closes files while it executes another program,
-//! and whoever reads its `stat` in /proc, or follows a link there (`exe`, `fd/N`), waits until it has: for the daemon that
-//! would be for ever. So of callers only `statm`, `status`, `comm` and the names in `task` are read, and `stat` of those that
-//! have given up their memory alone, since these execute nothing any more. The exceptions are [`was_given`] and `Closer::program`.
+//! INVARIANT: no read of a caller's /proc files may wait for that caller. A process closes files during execve(2), and
+//! until the exec ends, reading its `stat` or following its links (`exe`, `fd/N`) blocks, which would deadlock the daemon.
+//! So only a caller's `statm`, `status`, `comm` and the names in `task` are read. Its `stat` is read only once it has
+//! released its memory, since it then executes nothing more. The exceptions are [`was_given`] and `Closer::program`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -14,16 +14,16 @@ use std::path::PathBuf;
 use super::thread_status::ThreadStatus;
 use crate::error::{Error, Result};
 
-/// How a thread that closes a descriptor is doing.
+/// Whether a thread that closes a descriptor is being killed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ThreadExit {
-    /// It runs, or it ends by exit(2) with whatever status.
+    /// The thread is running, or is ending by exit(2) with any status.
     Ordinary,
-    /// It is being ended by a signal.
+    /// A signal is ending the thread.
     Killed {
         /// The signal.
         signal: i32,
-        /// The name of its program.
+        /// The name of the thread's program.
         program: String,
     },
 }
@@ -52,22 +52,22 @@ impl Process {
     }
 }
 
-/// What stays true of a thread for its life.
+/// The facts about a thread that never change while it lives.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ThreadInfo {
     pub(crate) process: Process,
-    /// It works for an io_uring, whose files are closed without a FLUSH.
+    /// The thread is a worker of an io_uring, whose files are closed without a FLUSH.
     pub(crate) is_io_worker: bool,
 }
 
 impl ThreadInfo {
-    /// A thread that /proc no longer has stands for itself.
+    /// A thread that /proc no longer shows is taken to be a process of its own.
     pub(crate) fn of(tid: u32) -> ThreadInfo {
         let info = |pid, pidfd: Option<OwnedFd>, is_io_worker| {
             let identity = pidfd.and_then(|fd| rustix::fs::fstat(fd).ok()).map(|stat| stat.st_ino);
             ThreadInfo { process: Process { pid, identity }, is_io_worker }
         };
-        // Only the first thread of a process has a pidfd: the cheap test, and nearly always enough.
+        // pidfd_open works only for a process's first thread. This test is cheap, and nearly always enough.
         let pidfd = open_pidfd(tid);
         if pidfd.is_some() || tid == 0 {
             return info(tid, pidfd, false);
@@ -105,7 +105,7 @@ impl ExitWatch {
     pub(crate) fn was_killed(&self) -> bool {
         const GET_INFO: rustix::ioctl::Opcode = rustix::ioctl::opcode::read_write::<PidfdInfo>(0xFF, 11);
         const INFO_EXIT: u64 = 1 << 3;
-        // /proc knows until the process is reaped, and the pidfd from then on.
+        // /proc has the exit status until the process is reaped, and the pidfd has it from then on.
         if is_running(self.pid) == Some(false) && fate(self.pid) != ThreadExit::Ordinary {
             return true;
         }
@@ -123,20 +123,20 @@ pub(super) fn open_pidfd(pid: u32) -> Option<OwnedFd> {
     rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok()
 }
 
-/// What a process runs.
+/// The program that a closing process runs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Program {
     pub(crate) name: String,
     /// The process has executed nothing since its fork.
     pub(crate) is_fork: bool,
-    /// Its standard output or error is the file that it closes. Not asked of a fork.
+    /// The process's standard output or error is the file that it closes. Always false for a fork.
     pub(crate) has_file_as_output: bool,
 }
 
-/// A thread that waits in a close.
+/// A thread that is waiting in close(2) for the daemon's answer.
 pub(crate) struct Closer {
     tid: u32,
-    /// `None` where nothing is known of the thread.
+    /// Whether the thread still has its address space, which an exiting thread gives up. `None` if that is unknown.
     has_memory: Option<bool>,
     has_code: bool,
 }
@@ -213,13 +213,12 @@ impl Closer {
 
 const PF_EXITING: u64 = 0x4;
 const PF_FORKNOEXEC: u64 = 0x40;
-/// Enough for `stat`, which a close may read.
+/// The size of the first read of a file in /proc. It is enough for all of `stat`, which a close may read.
 const FIRST_READ_BYTES: usize = 1024;
-/// Seven numbers of up to 20 digits.
+/// The longest `statm`: seven numbers of up to 20 digits.
 const STATM_BYTES: usize = 7 * 21;
 
-/// How far the calling thread stands back for every other one of the machine from now on, as in nice(1): below 0 it goes
-/// before them, where that is permitted.
+/// Sets the calling thread's nice value. A negative one raises its priority. A failure is only logged.
 pub fn stand_back(nice: i32) {
     if let Err(e) = rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice) {
         log::debug!("cannot change a thread's priority: {e}");
@@ -236,7 +235,7 @@ pub(crate) fn raise_thread_priority(nice: i32) -> std::io::Result<()> {
     if policy != libc::c_long::from(libc::SCHED_OTHER) || rustix::process::getpriority_process(thread)? != 0 {
         return Ok(());
     }
-    // All of the kernel's `struct sched_param`.
+    // The kernel's `struct sched_param` consists of this one field.
     let real_time_priority: libc::c_int = 0;
     let policy = libc::SCHED_OTHER | libc::SCHED_RESET_ON_FORK;
     // SAFETY: the kernel reads one int through the pointer, during the call.
@@ -251,8 +250,8 @@ pub fn descriptor_limit() -> u64 {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// What /proc tells of a thread. A program may call itself by any bytes, also by the first 15 of a name, the last of which is
-/// half a letter.
+/// Reads the file `what` of a thread in /proc. Invalid UTF-8 is replaced, since a program's name can be any bytes, and the
+/// kernel may cut it within a character.
 fn read_proc(tid: u32, what: &str) -> Option<String> {
     let mut file = File::open(format!("/proc/{tid}/{what}")).ok()?;
     let mut bytes = vec![0; FIRST_READ_BYTES];
@@ -265,13 +264,13 @@ fn read_proc(tid: u32, what: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The process of a thread: the id of its first thread. What is not known any more stands for itself.
+/// The ID of a thread's process, which is that of its first thread. For a thread that is gone, `tid` itself.
 pub fn of_thread(tid: u32) -> u32 {
     Process::of_thread(tid).pid
 }
 
-/// Whether threads `a` and `b` belong to one process, as far as /proc tells while `a` lives.
-/// Thread id 0 is a caller in a foreign pid namespace, as any other there: nothing is known of it.
+/// Whether threads `a` and `b` belong to one process, as far as /proc tells while `a` lives. False for thread ID 0, which
+/// stands for every caller in a foreign PID namespace.
 pub fn same_process(a: u32, b: u32) -> bool {
     let is_listed = || PathBuf::from(format!("/proc/{a}/task/{b}")).exists();
     a != 0 && (a == b || b != 0 && (may_signal(a, b) || is_listed()))
@@ -284,26 +283,26 @@ fn may_signal(pid: u32, tid: u32) -> bool {
     unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, 0) == 0 }
 }
 
-/// Whether a thread still has its memory: who begins to exit gives that up before anything is closed. `None` where nothing is
-/// known of the thread.
+/// Whether a thread still has its address space, which an exiting thread gives up before it closes its files. `None` if
+/// nothing is known of the thread.
 pub fn has_memory(tid: u32) -> Option<bool> {
     Closer::of(tid).has_memory
 }
 
-/// Whether any thread of a process has its memory: the first one may have left alone by pthread_exit. `None` if the process is unknown.
+/// Whether any thread of a process still has its memory, even if the first has exited. `None` if the process is unknown.
 pub(crate) fn is_running(pid: u32) -> Option<bool> {
     let runs = |thread: std::fs::DirEntry| has_memory(thread.file_name().to_str()?.parse().ok()?);
     let threads = || std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     Some(has_memory(pid)? || threads().any(|thread| runs(thread) == Some(true)))
 }
 
-/// Whether thread `tid` is being ended by a signal. Descriptors of a killed process close like any other's; only
-/// this tells the difference.
+/// Whether a signal is ending thread `tid`. A killed process closes its descriptors like any other, so FUSE's requests do
+/// not show the difference.
 pub fn fate(tid: u32) -> ThreadExit {
     Closer::of(tid).fate()
 }
 
-/// What /proc tells of a thread in one line.
+/// The text of `/proc/TID/stat`.
 struct Stat(String);
 
 impl Stat {
@@ -311,13 +310,13 @@ impl Stat {
         read_proc(tid, "stat").map(Stat)
     }
 
-    /// A number, by its place in proc(5). The program's name may hold anything: the third field is the first after its
-    /// last parenthesis.
+    /// The numeric field `n`, counted as in proc(5). The program's name may contain anything, so the third field is taken
+    /// to be the first after the last parenthesis.
     fn field(&self, n: usize) -> Option<u64> {
         self.0.rsplit_once(')')?.1.split_ascii_whitespace().nth(n.checked_sub(3)?)?.parse().ok()
     }
 
-    /// The third field, a letter.
+    /// The thread's state, a letter such as `R`, `D` or `Z`.
     fn state(&self) -> char {
         self.0.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('?')
     }
@@ -340,7 +339,7 @@ pub(crate) fn blocked_threads(pid: u32) -> Vec<String> {
         .collect()
 }
 
-/// Whether a process has died, and all that is left of it are threads with this name, which the kernel does not let go yet.
+/// Whether a process has died except for threads called `thread_name`, which are stuck in an uninterruptible wait.
 pub fn is_held(pid: u32, thread_name: &str) -> bool {
     let (dead, left): (Vec<Stat>, Vec<Stat>) =
         thread_stats(pid).partition(|thread| matches!(thread.state(), 'Z' | 'X'));
@@ -349,11 +348,11 @@ pub fn is_held(pid: u32, thread_name: &str) -> bool {
         && left.iter().all(|t| t.state() == 'D' && t.program() == thread_name)
 }
 
-/// Where Linux takes the longest wake that somebody can bear, in microseconds, for as long as the file is open.
+/// The device that limits the processors' wake-up latency to the microseconds written to it, as long as it stays open.
 const WAKE_LATENCY: &str = "/dev/cpu_dma_latency";
 
-/// Which life of the page cache over a disk this is: another one began with no more than what had been written. It changes
-/// with the machine's start, and where the disk was taken away and came back.
+/// A text that changes whenever the page cache of the disk `dev` may have lost unwritten data: at each boot, and when the
+/// disk is detached and attached again.
 pub fn life_of_cache(dev: u64) -> String {
     let disk = format!("/sys/dev/block/{}:{}", rustix::fs::major(dev), rustix::fs::minor(dev));
     let attached = ["diskseq", "../diskseq"]
@@ -362,7 +361,7 @@ pub fn life_of_cache(dev: u64) -> String {
     format!("{} {attached}", super::kernel::boot_id().trim())
 }
 
-/// Keeps idle processors from sleeping for as long as the file is held.
+/// Keeps idle processors from sleeping as long as the returned file stays open.
 pub fn keep_processors_awake() -> Result<File> {
     let open = OpenOptions::new().write(true).open(WAKE_LATENCY);
     let hold = open.and_then(|mut file| file.write_all(&0_i32.to_ne_bytes()).map(|()| file));
@@ -388,17 +387,17 @@ pub fn program(tid: u32) -> Option<String> {
     read_proc(tid, "comm").map(|name| name.trim_end_matches('\n').to_owned())
 }
 
-/// The process that started a process, or the one that has taken it in.
+/// The ID of a process's parent.
 pub fn parent(pid: u32) -> Option<u32> {
     ThreadStatus::of(pid).number("PPid")
 }
 
-/// Whether a process runs as root, whoever owns what /proc has of it.
+/// Whether all user IDs of a process are root's. This does not depend on who owns its files in /proc.
 pub fn is_of_root(pid: u32) -> bool {
     ThreadStatus::of(pid).numbers("Uid").is_some_and(|ids| ids.iter().all(|id| *id == 0))
 }
 
-/// The processes that have started that of thread `tid`, over at most a few generations.
+/// The parent, grandparent and further ancestors of the process of thread `tid`, eight at most.
 pub(crate) fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
     let mut at = tid;
     let parents = std::iter::from_fn(move || {
@@ -408,7 +407,7 @@ pub(crate) fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
     parents.take(8)
 }
 
-/// Whether the process of thread `tid` was started by that of `ancestor`.
+/// Whether the process of thread `ancestor` is among the nearest ancestors of the process of thread `tid`.
 pub fn descends_from(tid: u32, ancestor: u32) -> bool {
     ancestors(tid).any(|parent| same_process(ancestor, parent))
 }
@@ -419,8 +418,8 @@ pub fn lineage(tid: u32) -> Vec<u32> {
     std::iter::once(of_thread(tid)).chain(ancestors(tid)).collect()
 }
 
-/// Whether a name stands among the arguments of a thread's program, by itself or as a part of one. That waits while another thread of the
-/// process changes its memory map, and so maybe for the daemon: only who serves nobody may ask.
+/// Whether `name` occurs in a thread's command line, as an argument or a delimited part of one. The read waits while the
+/// process changes its memory map, which may in turn wait for the daemon. So never call this on an event loop.
 pub fn was_given(tid: u32, name: &[u8]) -> bool {
     let arguments = std::fs::read(format!("/proc/{tid}/cmdline")).unwrap_or_default();
     let goes_on = |at: Option<usize>| {
@@ -474,7 +473,7 @@ mod tests {
         child.wait().unwrap();
     }
 
-    /// What the kernel keeps of a name may end within a letter, and may hold what separates fields.
+    /// The kernel may cut a program's name within a character, and the name may contain the separators of `stat`.
     #[test]
     fn a_program_is_known_by_whatever_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -485,7 +484,7 @@ mod tests {
             let mut child = Command::new(&program_file).arg0("sleep").arg("60").spawn().unwrap();
             let tid = child.id();
             let kept = String::from_utf8_lossy(&name[..name.len().min(15)]).into_owned();
-            // The kernel names it a moment after it has begun.
+            // The kernel sets the child's name a moment after the spawn has returned.
             let is_named = |_| {
                 std::thread::yield_now();
                 program(tid).as_ref() == Some(&kept)
@@ -493,7 +492,7 @@ mod tests {
             assert!((0..1_000_000).any(is_named), "{:?} is not {kept:?}", program(tid));
             assert!(descends_from(tid, std::process::id()));
             child.kill().unwrap();
-            // Until somebody asks how it ended it can be looked at.
+            // The killed child stays in /proc until it is reaped.
             while fate(tid) == ThreadExit::Ordinary {
                 std::thread::yield_now();
             }

@@ -25,7 +25,7 @@ pub(crate) fn has_hidden_quota(dir: impl AsFd) -> bool {
     is_xfs(dir) && enforces_owner_quotas(dir) || frees_late(dir) && has_qgroup_limit(dir)
 }
 
-/// Linux has quotactl_fd since 5.14, and so wherever it has passthrough.
+/// Whether XFS enforces user or group quotas. It uses quotactl_fd (Linux 5.14), which every kernel with passthrough has.
 #[expect(unsafe_code, reason = "rustix has no quotactl_fd")]
 fn enforces_owner_quotas(dir: BorrowedFd<'_>) -> bool {
     let mut stat = [0_u8; QUOTA_STAT_BYTES];
@@ -36,7 +36,7 @@ fn enforces_owner_quotas(dir: BorrowedFd<'_>) -> bool {
     done == 0 && flags & USER_OR_GROUP_ENFORCED != 0
 }
 
-/// Any limit counts, because sysfs does not show which qgroups contain a subvolume.
+/// Whether any qgroup of a btrfs has a limit. All count, because sysfs does not show which qgroups contain a subvolume.
 fn has_qgroup_limit(dir: BorrowedFd<'_>) -> bool {
     let Some(id) = btrfs_id(dir) else { return false };
     let Ok(qgroups) = std::fs::read_dir(format!("/sys/fs/btrfs/{id}/qgroups")) else { return false };

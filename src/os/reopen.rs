@@ -1,4 +1,4 @@
-//! What is done with a file that is open and may have no name any more.
+//! Reopens and reads a file through its descriptor, which works even if the file has been unlinked.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -22,7 +22,7 @@ pub fn reopen_to_write(file: &File) -> Result<File> {
         .map_err(|e| Error::os("cannot reopen a value", e))
 }
 
-/// Reads a small file as a whole, wherever others read it.
+/// Reads a whole small file, without using or moving its descriptor's position.
 pub fn read_all(file: &File) -> Result<Vec<u8>> {
     let mut content = vec![0; usize::try_from(super::stat(file)?.size_bytes).unwrap_or(0)];
     file.read_exact_at(&mut content, 0).map_err(|e| Error::os("cannot read a file", e))?;

@@ -1,4 +1,4 @@
-//! Numbers in a file that several processes map. Changing one takes no system call, and outlasts a kill.
+//! Atomic numbers in a file that several processes map. A change needs no system call, and survives a kill of the process.
 
 use std::fs::File;
 use std::sync::atomic::AtomicU64;
@@ -7,7 +7,7 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use crate::error::{Error, Result};
 
-/// The first bytes of a file in memory, which nobody shortens.
+/// A mapping of the start of a file in memory. No process may shorten that file.
 #[derive(Debug)]
 pub(crate) struct SharedWords(MmapRaw);
 

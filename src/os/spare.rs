@@ -1,4 +1,4 @@
-//! Holding free blocks in a file, for a filesystem that cannot free space without any.
+//! Reserves spare blocks in a file, for filesystems that need free blocks even to delete something.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -20,7 +20,7 @@ pub(crate) fn is_xfs(fd: impl AsFd) -> bool {
     rustix::fs::fstatfs(&fd).is_ok_and(|found| found.f_type as u64 == XFS)
 }
 
-/// Extends a file to `bytes` allocated bytes, as far as the disk has room; whether it has them all.
+/// Extends a file to `bytes` allocated bytes, as far as the disk has room, and returns whether it has them all.
 pub(crate) fn hold_blocks(file: &File, bytes: u64) -> bool {
     let Ok(mut held) = file.metadata().map(|found| found.len()) else { return false };
     let mut step = bytes;

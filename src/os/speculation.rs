@@ -37,7 +37,7 @@ struct Extent {
     unused: [u64; 4],
 }
 
-/// Returns whether every block beyond a file's end is the filesystem's own speculation.
+/// Whether all blocks beyond a file's end were preallocated by XFS itself, and none by fallocate(2).
 pub(super) fn is_speculative(file: BorrowedFd<'_>) -> bool {
     is_xfs(file) && flags(file).is_some_and(|flags| flags & WAS_ALLOCATED == 0)
 }
@@ -60,7 +60,7 @@ pub(super) fn allocated_bytes_from(file: BorrowedFd<'_>, offset: u64) -> Option<
         extent_count: MOST_EXTENTS as u32,
         ..ExtentMap::default()
     };
-    // The request's number has the size of `struct fiemap` without its extents.
+    // The ioctl's number encodes the size of `struct fiemap` without its extents.
     let request = opcode::read_write::<[u64; 4]>(b'f', 11) as libc::Ioctl;
     // SAFETY: FS_IOC_FIEMAP writes the head and at most `extent_count` extents at the address, and `map` holds those.
     let done = unsafe { libc::ioctl(file.as_raw_fd(), request, &raw mut map) };

@@ -29,12 +29,10 @@ impl ThreadStatus {
         self.0.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).map(str::trim)
     }
 
-    /// A field that is one decimal number.
     pub(super) fn number(&self, field: &str) -> Option<u32> {
         self.text(field)?.parse().ok()
     }
 
-    /// A field that is a list of decimal numbers.
     pub(super) fn numbers(&self, field: &str) -> Option<Vec<u32>> {
         self.text(field)?.split_ascii_whitespace().map(|number| number.parse().ok()).collect()
     }

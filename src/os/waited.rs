@@ -1,25 +1,25 @@
-//! Whether work of a kind has to wait.
+//! Predicts whether the next operation of some kind will have to wait for the disk.
 //!
-//! Nothing tells it beforehand of what is read from a disk, or written to one. But files that were made together stand together, and
-//! a disk that is busy stays so for a while: what the last ones did says what the next will do.
+//! Nothing tells in advance whether a read or write will block. But files that were created together lie together, and a
+//! busy disk stays busy for a while, so the last operations predict the next one.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// So many that did not wait make it likely that the next one will not.
+/// After this many operations in a row without a wait, the next is expected not to wait.
 const IN_A_ROW: u32 = 16;
-/// After so many brief ones the clock alone is read, which takes no system call.
+/// After this many brief operations in a row, only the clock is read, which saves the calls of getrusage(2).
 const WATCHED: u32 = 16;
-/// Work that takes so many times longer than brief work has waited, even if the kernel was not asked.
+/// Without getrusage(2), an operation counts as having waited if it took this many times the `brief` duration.
 const SURELY_WAITED: u32 = 8;
 
-/// How work of a kind went lately.
+/// The recent history of one kind of operation, which predicts whether the next will wait.
 #[derive(Debug)]
 pub struct Pace {
     brief: Duration,
-    /// How many more are expected to wait.
+    /// How many more operations are expected to wait.
     slow: AtomicU32,
-    /// For how many more the kernel is asked whether they waited, or only took long.
+    /// For how many more operations getrusage(2) is asked whether they slept, or only took long.
     watched: AtomicU32,
 }
 
@@ -28,22 +28,22 @@ fn count_down(counter: &AtomicU32) {
 }
 
 impl Pace {
-    /// Work that ends within `brief` holds nobody up, even if it slept on a lock meanwhile.
+    /// An operation that ends within `brief` does not count as a wait, even if it slept on a lock.
     pub fn new(brief: Duration) -> Pace {
         Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(WATCHED) }
     }
 
-    /// Whether the next one is likely to be done without a wait.
+    /// Whether the next operation is likely to finish without a wait.
     pub fn is_quick(&self) -> bool {
         self.slow.load(Ordering::Relaxed) == 0
     }
 
-    /// One has waited, or still does.
+    /// Records that an operation has waited, or is still waiting.
     pub fn note_wait(&self) {
         self.slow.store(IN_A_ROW, Ordering::Relaxed);
     }
 
-    /// Does some of this work, and notes how it went.
+    /// Runs one operation, and records whether it had to wait.
     pub fn of<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = (self.watched.load(Ordering::Relaxed) > 0).then(times_waited);
         let begun = Instant::now();
@@ -68,7 +68,7 @@ impl Pace {
     }
 }
 
-/// How often the calling thread has waited: for a disk, a lock, another thread.
+/// The calling thread's voluntary context switches: how often it has waited for a disk, a lock or another thread.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 fn times_waited() -> i64 {
     // SAFETY: numbers are what the structure consists of, and 0 is one of each kind; the call writes nothing else.

@@ -1,4 +1,4 @@
-//! Content that is to reach the disk before something that says so.
+//! Makes a file's content reach the disk before any later metadata that declares it complete.
 
 use std::os::fd::{AsFd, AsRawFd};
 
@@ -6,12 +6,12 @@ use super::failed::failed;
 use super::file::sync_data;
 use crate::error::{Error, Result};
 
-/// Filesystems with one journal, which commit nothing before the disk has all content whose writing had ended by then, and which end
-/// that writing once its place is in the journal: ext4 and XFS, by their magic numbers.
+/// The magic numbers of ext4 and XFS. They have one journal, and a commit first flushes all content whose writeback has
+/// ended. A writeback ends only once the content's location is in the journal.
 const JOURNALED: [i64; 2] = [0xEF53, 0x5846_5342];
 
-/// Writes a file's content, so that whatever is done to the filesystem after this call is not on the disk without it. Nothing need be
-/// committed for that where one journal orders both; elsewhere the content is made durable.
+/// Writes a file's content back, so that no later change of the filesystem reaches the disk without it. On ext4 and XFS the
+/// journal keeps that order, so no commit is needed. Other filesystems get an fdatasync(2).
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 pub fn write_out(fd: impl AsFd) -> Result<()> {
     let kind = rustix::fs::fstatfs(&fd).map_err(|e| failed("cannot query the filesystem of", &fd, e))?.f_type;

@@ -1,8 +1,8 @@
-//! (tests) The same types, of which a schedule knows. Outside of a schedule they are what production has.
+//! (tests) Locks and atomics that a test's scheduler controls. Outside a schedule they behave as in production.
 //!
-//! A schedule's threads take turns on one thread of the system, and may lose their turn at a *point*: before a lock or an
-//! atomic is touched, and at each named step. Between two points they do as they like, to a real disk too. Time stands
-//! still: who waits at a [`Condvar`] is told, or waits for ever, which the schedule reports.
+//! A schedule's threads take turns on one system thread, and may lose their turn at a *point*: before they use a lock or an
+//! atomic, and at each named step. Between two points they run freely, and may use a real disk. No timeout expires: a
+//! thread that waits at a [`Condvar`] is notified or waits for ever, which the schedule reports as a failure.
 
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,31 +14,30 @@ pub use parking_lot::MutexGuard;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, MaxSteps, Runner};
 
-/// Most points of one schedule: who comes to more waits for what never happens.
+/// The most points of one schedule. A run that passes more is taken to be waiting for something that never happens.
 const MOST_POINTS: usize = 20_000;
-/// How long a thread really waits for a lock that it has tried many times. The holder may be a thread of the system that has
-/// lost its processor, and the schedule would use up its points meanwhile.
+/// How long a thread really blocks on a lock that it has tried many times. The lock's holder may be a preempted thread
+/// outside the schedule, and the schedule would use up its points meanwhile.
 const OUTSIDE_HOLDER: Duration = Duration::from_millis(300);
 
-/// Whether this is a thread of a schedule.
 fn is_scheduled() -> bool {
     shuttle::current::try_get_current_task().is_some()
 }
 
-/// Which thread of a schedule this is.
+/// The ID of the current thread within its schedule; `usize::MAX` outside a schedule.
 pub fn turn() -> usize {
     shuttle::current::try_get_current_task().map_or(usize::MAX, usize::from)
 }
 
-/// Another thread of the schedule may go on here.
+/// Lets the scheduler switch to another thread of the schedule.
 pub(crate) fn point() {
     if is_scheduled() && !std::thread::panicking() {
-        // It sleeps for no time, but asks who is next.
+        // shuttle's sleep takes no time, but lets the scheduler choose the next thread.
         shuttle::thread::sleep(Duration::ZERO);
     }
 }
 
-/// A thread of the system would not know of the schedule.
+/// Fails inside a schedule, because the scheduler could not control a new system thread.
 pub(super) fn refuse_threads() -> std::io::Result<()> {
     if is_scheduled() {
         Err(std::io::Error::other("a schedule has the threads that it began with"))
@@ -47,7 +46,6 @@ pub(super) fn refuse_threads() -> std::io::Result<()> {
     }
 }
 
-/// A lock.
 #[derive(Debug, Default)]
 pub struct Mutex<T: ?Sized>(parking_lot::Mutex<T>);
 
@@ -80,15 +78,14 @@ impl<T: ?Sized> Mutex<T> {
     }
 }
 
-/// Where a thread waits to be told.
 #[derive(Debug, Default)]
 pub struct Condvar {
     waiting: parking_lot::Condvar,
-    /// How often somebody was told, in a schedule.
+    /// How many notifications there have been. Waiters in a schedule poll this number.
     told: AtomicU64,
 }
 
-/// Whether a wait ended by itself.
+/// Whether a wait ended by its timeout.
 #[derive(Debug)]
 pub struct WaitTimeoutResult(bool);
 
@@ -119,7 +116,7 @@ impl Condvar {
         }
         let mutex = MutexGuard::mutex(guard);
         let told = self.told.load(Ordering::SeqCst);
-        // It is locked again at once, so it has to be free.
+        // `unlocked` locks the mutex again with a real, blocking call, so wait until the mutex is free too.
         MutexGuard::unlocked(guard, || {
             while self.told.load(Ordering::SeqCst) == told || mutex.is_locked() {
                 shuttle::thread::yield_now();
@@ -140,7 +137,7 @@ impl Condvar {
     }
 }
 
-/// An atomic: whoever touches it may be overtaken before.
+/// An atomic at whose every use the scheduler may first switch to another thread.
 #[derive(Debug, Default)]
 pub struct Atomic<T>(T);
 
@@ -155,14 +152,14 @@ impl<T> Deref for Atomic<T> {
     }
 }
 
-/// Runs this in so many orders, or a multiple of it that `FENCEFS_TEST_SCHEDULES` names. In half of them any point may change
-/// the turn; in the others only two or three do, which finds what needs a long run of one thread.
+/// Runs `run` in `orders` interleavings, times `FENCEFS_TEST_SCHEDULES`. In half of them any point may switch threads. In
+/// the others only two or three points do, which finds bugs that need a long run of one thread.
 pub(crate) fn explore(orders: usize, run: impl Fn() + Send + Sync + 'static) {
     let more = std::env::var("FENCEFS_TEST_SCHEDULES").map_or(1, |n| n.parse().expect("a number of times"));
     explore_exactly(orders * more, &(Arc::new(run) as Arc<dyn Fn() + Send + Sync>));
 }
 
-/// The same with a bug in it: what the first order that shows it fails with.
+/// Like [`explore`], for code with a planted bug. Returns the panic message of the first interleaving that shows it.
 pub(crate) fn find(orders: usize, run: impl Fn() + Send + Sync + 'static) -> String {
     let run = Arc::new(run) as Arc<dyn Fn() + Send + Sync>;
     let found = catch_unwind(AssertUnwindSafe(|| explore_exactly(orders, &run)));
@@ -174,7 +171,7 @@ pub(crate) fn find(orders: usize, run: impl Fn() + Send + Sync + 'static) -> Str
 fn explore_exactly(orders: usize, run: &Arc<dyn Fn() + Send + Sync>) {
     let mut config = Config::new();
     config.max_steps = MaxSteps::FailAfter(MOST_POINTS);
-    // The same on every machine.
+    // Fixed seeds give the same interleavings on every machine.
     let random: Box<dyn Scheduler + Send> = Box::new(RandomScheduler::new_from_seed(1, orders / 2));
     let few_changes = Box::new(PctScheduler::new_from_seed(1, 3, orders - orders / 2));
     for scheduler in [random, few_changes] {

@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock};
 
 use super::{Chunked, ChunkedQueue, Sparse, SplitMap, SplitTable};
 
-/// The rows of each table, by the fields that lead to it.
+/// The number of rows in each table, by the path of fields that leads to the table.
 pub(crate) type Sizes = BTreeMap<String, usize>;
 
-/// A table, or what has tables.
+/// A table, or a type that contains tables.
 pub(crate) trait Census {
-    /// Adds its tables to `sizes`. `name` is its own.
+    /// Adds the row counts of this value's tables to `sizes`. `name` is the path of fields that leads to this value.
     fn count_rows(&self, name: &str, sizes: &mut Sizes);
 }
 

@@ -5,7 +5,7 @@ use std::ops::{Index, IndexMut};
 
 use super::count_access;
 
-/// The entries in a chunk.
+/// The number of entries in a chunk.
 const CHUNK: usize = 1 << 13;
 
 /// Creates the chunk with this number. The first one grows with its entries, so that a small table stays small.
@@ -82,7 +82,7 @@ impl<T> IndexMut<usize> for Chunked<T> {
     }
 }
 
-/// An array without an end. Only the chunks that were written take memory.
+/// An array of unbounded length. Only the chunks that were written take memory.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sparse<T> {
     chunks: Vec<Vec<T>>,

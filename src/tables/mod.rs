@@ -12,8 +12,8 @@ pub(crate) mod work;
 pub(crate) use chunked::{Chunked, ChunkedQueue, Sparse};
 pub(crate) use split::{Share, SplitMap, SplitTable};
 
-/// Names the fields of a type that are tables or have some, for `census.rs`. The fields after `except` are counted
-/// elsewhere, never change, or are no tables.
+/// Names the fields of a type that are or contain tables, for `census.rs`. The fields after `except` are counted elsewhere,
+/// never change, or are not tables.
 macro_rules! tables {
     ($type:ident $(<$generic:ident $(: $bound:ident)?>)? { $($field:tt),* $(,)? } $(except { $($other:tt),* $(,)? })?) => {
         #[cfg(feature = "failpoints")]

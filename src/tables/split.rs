@@ -13,7 +13,7 @@ const PART: usize = 1792;
 /// A part with fewer entries than this is full only because deleted entries still occupy buckets. It is rebuilt instead
 /// of split.
 const SPLIT_FROM: usize = PART / 8 * 7;
-/// The lowest bit of a hash that chooses the part. A part uses the lowest bits and the top seven.
+/// The lowest of the hash's *choosing bits*, which select the part. A part's own table uses the lowest and top 7 bits.
 const FIRST_BIT: u32 = 25;
 
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl<T> SplitTable<T> {
         if entries.len() == entries.capacity() && entries.len() >= SPLIT_FROM {
             self.split(choosing_bits(hash), hash_of);
         } else if entries.len() == entries.capacity() && entries.len() > PART / 2 {
-            // Left to itself, the part would double.
+            // Rebuild the part without its deleted entries, or hashbrown would double it.
             for entry in std::mem::replace(entries, HashTable::with_capacity(PART)) {
                 entries.insert_unique(hash_of(&entry), entry, hash_of);
             }

@@ -1,13 +1,13 @@
-//! Which file imports which, read from its tokens: a reader of one file must not have to know all of them.
+//! (tests) Finds import cycles among files and folders, so that a reader of one file need not know all the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-/// The names of a path, one by one.
+/// The segments of a Rust path.
 type Path = Vec<String>;
 
-/// A file's module: what it gives a name by `use`, and every path that it writes.
+/// A file's module: the names that its `use` items define, and every path that it mentions.
 #[derive(Default)]
 struct Module {
     file: String,
@@ -38,7 +38,7 @@ fn ident(token: Option<&TokenTree>) -> Option<String> {
 }
 
 impl Module {
-    /// Reads what one `use` names, below `outer`.
+    /// Records the paths and names of one `use` tree, whose paths all begin with `outer`.
     fn read_use(&mut self, tokens: &[TokenTree], outer: &Path) {
         for tree in tokens.split(|token| is_punct(Some(token), ',')) {
             let mut path = outer.clone();
@@ -73,7 +73,7 @@ impl Module {
         while let Some(token) = tokens.get(at) {
             at += 1;
             match token {
-                // An item that only tests have.
+                // Skip an item that exists only in tests.
                 TokenTree::Group(group) if group.to_string().replace(' ', "") == "[cfg(test)]" => {
                     let ends = |token: &TokenTree| match token {
                         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
@@ -82,7 +82,7 @@ impl Module {
                     at += tokens[at..].iter().position(ends).map_or(0, |end| end + 1);
                 }
                 TokenTree::Group(group) => self.read(group.stream()),
-                // Who may see it is no import.
+                // A visibility such as `pub(in PATH)` is not an import.
                 TokenTree::Ident(word) if word == "pub" => {
                     at += usize::from(matches!(tokens.get(at), Some(TokenTree::Group(_))));
                 }
@@ -121,7 +121,7 @@ impl Crate {
         Self(modules)
     }
 
-    /// Follows a path from a module, through what others re-export. None for what is of another crate.
+    /// Resolves a path from the module `from`, through at most `steps` re-exports. `None` for an item of another crate.
     fn follow(&self, from: &Path, path: &[String], steps: usize) -> Option<Target> {
         let mut at = from.clone();
         for (n, name) in path.iter().enumerate() {
@@ -149,7 +149,7 @@ impl Crate {
         Some(Target::Module(at))
     }
 
-    /// The files that each file imports. A module's own parts are not counted: it is made of them.
+    /// The files that each file imports. A module's imports of its own submodules do not count.
     fn imports(&self) -> BTreeMap<&str, BTreeSet<&str>> {
         let of = |(at, module): (&Path, &Module)| {
             let target = |path: &Path| match self.follow(at, path, 8)? {
@@ -164,7 +164,7 @@ impl Crate {
     }
 }
 
-/// Files that import each other, each the next and the last the first; empty if there are none.
+/// One import cycle, in which each file imports the next and the last imports the first. Empty if there is none.
 fn circle(sources: &[(String, String)]) -> Vec<String> {
     circle_in(Crate::read(sources).imports())
 }
@@ -181,13 +181,13 @@ fn circle_of_folders(sources: &[(String, String)], top: &str) -> Vec<String> {
     circle_in(imports)
 }
 
-/// The folder directly in the module `top` that has a file.
+/// The folder directly below the module `top` that contains `file`.
 fn folder_in<'a>(top: &str, file: &'a str) -> Option<&'a str> {
     Some(file.strip_prefix(top)?.strip_prefix('/')?.split_once('/')?.0)
 }
 
 fn circle_in(mut imports: BTreeMap<&str, BTreeSet<&str>>) -> Vec<String> {
-    // What imports nothing that is left stands in no circle.
+    // Repeatedly remove the files that import none of the remaining ones, since they are in no cycle.
     while let Some(file) = imports.iter().find(|(_, below)| below.is_empty()).map(|(file, _)| *file) {
         imports.remove(file);
         imports.values_mut().for_each(|below| below.retain(|other| *other != file));

@@ -1,4 +1,4 @@
-//! (tests) No table is left out of the census (`tables/census.rs`).
+//! (tests) Checks that no table is left out of the census (`tables/census.rs`).
 //!
 //! The census starts at `Fs`. A field that `tables!` names compiles only if its type has a `tables!` too. So it is enough
 //! that each `tables!` names all fields of its type that have a collection.
@@ -26,7 +26,7 @@ const COLLECTIONS: [&str; 14] = [
 struct Type {
     path: String,
     name: String,
-    /// Each with the text of its type.
+    /// Each field's name, and the text of its type.
     fields: Vec<(String, String)>,
 }
 
