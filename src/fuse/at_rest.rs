@@ -23,14 +23,14 @@ pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
 /// Another attribute of every inode. Its value is the number of rows in each of the daemon's tables, as JSON.
 pub(super) const TABLES: &str = "user.fencefs.tables";
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const REST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
 /// The write watch takes one step with a discarded value in each round: it refuses its writes, revokes its descriptors,
 /// truncates it, and counts it anew.
 const WATCH_ROUNDS: usize = 4;
 const OWN_THREAD: &str = "fencefs-at-rest";
 /// The periodic threads, which never come to rest. Their names are cut to 15 bytes, as in /proc.
-const PERIODIC: [&str; 10] = [
+const PERIODIC_THREADS: [&str; 10] = [
     OWN_THREAD,
     "fencefs-timer",
     "fencefs-watch",
@@ -44,7 +44,7 @@ const PERIODIC: [&str; 10] = [
 ];
 /// Threads that end with their work, and may sleep in the middle of it. The kernel cuts names to 15 bytes,
 /// so an attempt at a removal has the name of the agent, and is not among them.
-const TEMPORARY: [&str; 5] =
+const TEMPORARY_THREADS: [&str; 5] =
     ["fencefs-backing", "fencefs-misses", "fencefs-inherit", "fencefs-trash", "fencefs-walk"];
 
 /// Answers once the mount is at rest, or with ETIMEDOUT.
@@ -90,12 +90,12 @@ fn comes_to_rest(
     workers: &Workers,
     publisher: &Arc<ValuePublisher>,
 ) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + REST_TIMEOUT;
     if !all_threads_sleep_by(deadline) {
         return false;
     }
     publisher.publish_all_deferred();
-    workers.settle(PATIENCE);
+    workers.settle(REST_TIMEOUT);
     for _ in 0..WATCH_ROUNDS {
         watch.sample_writes();
         if !all_threads_sleep_by(deadline) {
@@ -127,12 +127,12 @@ fn sleeping_threads() -> Option<BTreeMap<OsString, u64>> {
         let name = field("Name:")?;
         // A new thread has the name of its parent until it first runs, and has not slept until then.
         let count = field("voluntary_ctxt_switches:")?.parse().ok()?;
-        if PERIODIC.contains(&name) && count > 0 {
+        if PERIODIC_THREADS.contains(&name) && count > 0 {
             continue;
         }
         // A thread in nanosleep has more work to do after its pause. An idle thread sleeps in another kernel function.
         let function = std::fs::read_to_string(thread.path().join("wchan")).unwrap_or_default();
-        if TEMPORARY.contains(&name) || !field("State:")?.starts_with('S') || function.contains("nanosleep") {
+        if TEMPORARY_THREADS.contains(&name) || !field("State:")?.starts_with('S') || function.contains("nanosleep") {
             return None;
         }
         sleeps.insert(thread.file_name(), count);

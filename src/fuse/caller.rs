@@ -50,7 +50,7 @@ impl Caller {
 
 /// Caches the process of each recent caller. /proc is read at most once a request for each fact, never under a lock.
 pub(crate) struct Processes {
-    threads: Mutex<LruCache<u32, Thread>>,
+    threads: Mutex<LruCache<u32, CachedThread>>,
     /// The open `statm` files of the threads that most recently closed a written file.
     writers: Mutex<LruCache<u32, Statm>>,
 }
@@ -62,7 +62,7 @@ const MOST_WRITERS: u64 = 128;
 const LIMIT_FOR_A_WRITER: u64 = 256;
 
 #[derive(Clone)]
-struct Thread {
+struct CachedThread {
     info: ThreadInfo,
     /// When `info` was read. Thread ids are reused, so an entry expires.
     since: Instant,
@@ -96,14 +96,14 @@ impl Processes {
         let thread = self.thread(who);
         thread.uid.unwrap_or_else(|| {
             let uid = idmap::ids_of(who.tid).map_or(UNKNOWN_ID, |(uid, _)| uid);
-            self.remember(who, Thread { uid: Some(uid), ..thread });
+            self.remember(who, CachedThread { uid: Some(uid), ..thread });
             uid
         })
     }
 
     /// The caller's process, after checking that the cached thread id still belongs to it.
     pub(crate) fn of(&self, who: Caller) -> Process {
-        self.checked(who).info.process
+        self.verified_thread(who).info.process
     }
 
     /// The caller's process and thread, for the eviction order. `None` if the caller is outside the daemon's PID namespace.
@@ -117,10 +117,10 @@ impl Processes {
 
     /// The ids of the processes whose descriptors the caller may have inherited.
     pub(crate) fn ancestors(&self, who: Caller) -> Arc<[u32]> {
-        let thread = self.checked(who);
+        let thread = self.verified_thread(who);
         thread.ancestors.clone().unwrap_or_else(|| {
             let ancestors: Arc<[u32]> = process::ancestors(who.tid).collect();
-            self.remember(who, Thread { ancestors: Some(Arc::clone(&ancestors)), ..thread });
+            self.remember(who, CachedThread { ancestors: Some(Arc::clone(&ancestors)), ..thread });
             ancestors
         })
     }
@@ -141,31 +141,31 @@ impl Processes {
         self.writers.lock().clear();
     }
 
-    fn thread(&self, who: Caller) -> Thread {
+    fn thread(&self, who: Caller) -> CachedThread {
         let known = self.threads.lock().get(&who.tid).cloned();
         known
             .filter(|thread| thread.since.elapsed() < limits::THREAD_REMEMBERED)
             .unwrap_or_else(|| self.read(who))
     }
 
-    fn checked(&self, who: Caller) -> Thread {
+    fn verified_thread(&self, who: Caller) -> CachedThread {
         let thread = self.thread(who);
         if thread.request == who.request || who.tid == 0 {
             thread
         } else if process::same_process(thread.info.process.pid, who.tid) {
-            self.remember(who, Thread { request: who.request, ancestors: None, ..thread })
+            self.remember(who, CachedThread { request: who.request, ancestors: None, ..thread })
         } else {
             self.read(who)
         }
     }
 
-    fn read(&self, who: Caller) -> Thread {
+    fn read(&self, who: Caller) -> CachedThread {
         let info = ThreadInfo::of(who.tid);
-        let thread = Thread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None };
+        let thread = CachedThread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None };
         self.remember(who, thread)
     }
 
-    fn remember(&self, who: Caller, thread: Thread) -> Thread {
+    fn remember(&self, who: Caller, thread: CachedThread) -> CachedThread {
         self.threads.lock().put(who.tid, thread.clone());
         thread
     }
@@ -181,7 +181,7 @@ mod tests {
         let me = Caller::new(0, 0, std::process::id());
         let info = ThreadInfo::of(process::parent(me.tid).unwrap());
         processes
-            .remember(me, Thread { info, since: Instant::now(), request: 1, ancestors: None, uid: None });
+            .remember(me, CachedThread { info, since: Instant::now(), request: 1, ancestors: None, uid: None });
         assert_eq!(processes.of(Caller { request: 2, ..me }).pid, me.tid);
     }
 

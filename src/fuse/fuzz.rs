@@ -25,5 +25,5 @@ pub fn handed(bytes: &[u8]) {
     if let Ok(handed) = text.parse::<ConnectionInfo>() {
         assert_eq!(handed.to_string().parse::<ConnectionInfo>().expect("it was made here"), handed);
     }
-    places::rewrites(text);
+    places::check_round_trip(text);
 }

@@ -25,7 +25,7 @@ const NEW: &[u8] = b"new";
 /// Like [`NEW`], and the existing directories are open to the group too. Closing one sets the attribute back to [`NEW`].
 const ALL: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
-const OPEN: u32 = libc::S_ISGID | libc::S_IRWXG;
+const OPEN_TO_GROUP: u32 = libc::S_ISGID | libc::S_IRWXG;
 
 impl AccessControl {
     /// The value of `user.fencefs.group_directories` for the tenant of a node.
@@ -43,13 +43,13 @@ impl AccessControl {
 
     /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.
     pub(super) fn group_bits(&self, parent: NodeId, mode: u32) -> Result<u32> {
-        let may_lack = mode & libc::S_ISGID != 0 && mode & OPEN != OPEN && parent != ROOT;
-        Ok(if may_lack && self.group_directories(parent)? != OFF { OPEN } else { 0 })
+        let may_lack = mode & libc::S_ISGID != 0 && mode & OPEN_TO_GROUP != OPEN_TO_GROUP && parent != ROOT;
+        Ok(if may_lack && self.group_directories(parent)? != OFF { OPEN_TO_GROUP } else { 0 })
     }
 
     /// Downgrades [`ALL`] to [`NEW`] before a chmod or chown takes a directory away from its group.
     pub(crate) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
-        let closes = set.mode.is_some_and(|mode| mode & OPEN != OPEN);
+        let closes = set.mode.is_some_and(|mode| mode & OPEN_TO_GROUP != OPEN_TO_GROUP);
         if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {
             return Ok(());
         }

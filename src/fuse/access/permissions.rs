@@ -79,7 +79,7 @@ impl AccessControl {
         let gone = || Error::new(Kind::NotFound, "no such directory any more");
         let above = self.tree.attr(dir)?.ok_or_else(gone)?.attr;
         let inherited_bits = above.mode & libc::S_ISGID;
-        let default = self.kept_acl(who, dir, KEPT_DEFAULT)?;
+        let default = self.stored_acl(who, dir, KEPT_DEFAULT)?;
         let (access, mode) =
             default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
         let gid = if inherited_bits == 0 { who.gid } else { above.gid };
@@ -87,14 +87,14 @@ impl AccessControl {
         Ok(NewOwner { owner, access, default, inherited_bits })
     }
 
-    fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
+    fn stored_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
         let file = if self.disk.has_acls() { self.view.attributes(who, id)? } else { None };
         file.map_or(Ok(None), |file| read_acl(&file, name))
     }
 
     /// The access ACL of a node. `None` if its mode alone decides who may use it.
     pub(crate) fn access_list(&self, who: Caller, id: NodeId) -> Result<Option<Acl>> {
-        self.kept_acl(who, id, KEPT_ACCESS)
+        self.stored_acl(who, id, KEPT_ACCESS)
     }
 
     /// Checks that the sticky bit of `dir` lets the caller remove a file of `owner`, where the kernel cannot check.
@@ -112,8 +112,8 @@ impl AccessControl {
         dir: NodeId,
         staged: &[Arc<PendingWrite>],
     ) -> Result<()> {
-        let Some(theirs) = staged.iter().find(|writing| !writing.is_opener(who)) else { return Ok(()) };
-        self.check_sticky(who, dir, self.view.written_attr(theirs.node, theirs)?.attr.uid)
+        let Some(foreign) = staged.iter().find(|writing| !writing.is_opener(who)) else { return Ok(()) };
+        self.check_sticky(who, dir, self.view.written_attr(foreign.node, foreign)?.attr.uid)
     }
 
     /// Checks the caller's permission to open `value` with `flags`. The kernel has checked another value's mode, or none.

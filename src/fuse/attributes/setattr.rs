@@ -230,7 +230,7 @@ impl AttributeEditor {
         let key = self.view.key_of(who, id);
         match self.view.subject(who, key).file() {
             Some(file) => change(&file),
-            None if self.is_top(key) || self.records.is_implied(key) => Ok(()),
+            None if self.is_root_or_tenant_dir(key) || self.records.is_implied(key) => Ok(()),
             None => match self.attributes.change_attributes(key, change) {
                 Err(_) if self.view.key_of(who, id) != key => Err(Error::raced()),
                 changed => changed,

@@ -64,15 +64,15 @@ pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> Attribute {
     }
 }
 
-fn unset() -> Error {
+fn no_such_attribute() -> Error {
     Error::new(Kind::NoAttribute, "no such attribute")
 }
 
-fn not_ours_to_set() -> Error {
+fn read_only_attribute() -> Error {
     Error::new(Kind::NotPermitted, "the attributes user.fencefs.* are read-only, except pin, retain and ttl")
 }
 
-fn is_ours(name: &str) -> bool {
+fn is_reserved_name(name: &str) -> bool {
     name == "user.fencefs" || name.starts_with("user.fencefs.")
 }
 
@@ -106,7 +106,7 @@ impl AttributeEditor {
             Err(e) => reply.error(errno(&e)),
         };
         let Inode::Node(id) = self.inodes.inode(ino) else {
-            return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(unset));
+            return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(no_such_attribute));
         };
         let name = name.map(Box::<[u8]>::from);
         let run = move |editor: &Arc<Self>, _: &_| {
@@ -152,28 +152,28 @@ impl AttributeEditor {
     }
 
     /// Whether a node is the root or a tenant's directory, which have no record.
-    pub(super) fn is_top(&self, id: NodeId) -> bool {
+    pub(super) fn is_root_or_tenant_dir(&self, id: NodeId) -> bool {
         id == ROOT || self.records.is_tenant_dir(id)
     }
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
-        let name = std::str::from_utf8(name).map_err(|_| unset())?;
-        let file = || self.view.attributes(who, id)?.ok_or_else(unset);
-        let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(unset);
+        let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
+        let file = || self.view.attributes(who, id)?.ok_or_else(no_such_attribute);
+        let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(no_such_attribute);
         let text = match name {
             ACL_ACCESS if self.disk.has_acls() => return kept(KEPT_ACCESS),
             ACL_DEFAULT if self.disk.has_acls() => return kept(KEPT_DEFAULT),
-            _ if name.starts_with("user.") && !is_ours(name) => return kept(name),
+            _ if name.starts_with("user.") && !is_reserved_name(name) => return kept(name),
             KEEP_DIRECTORIES if self.records.is_tenant_dir(id) => {
                 u8::from(self.attributes.keeps_directories(id)?).to_string()
             }
             GROUP_DIRECTORIES if self.records.is_tenant_dir(id) => {
                 return self.access.group_directories(id);
             }
-            _ if self.is_top(id) => return Err(unset()),
-            TTL if !self.records.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
+            _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute()),
+            TTL if !self.records.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute)?.to_string(),
             PIN => self.tree.identity(id).map(|_| u8::from(self.records.is_pinned(id)))?.to_string(),
-            RETAIN => self.retention(who, id)?.ok_or_else(unset)?.to_string(),
+            RETAIN => self.retention(who, id)?.ok_or_else(no_such_attribute)?.to_string(),
             "user.fencefs.digest" => self.tree.identity(id)?.digest.to_string(),
             "user.fencefs.tenant" => self.tree.identity(id)?.tenant.to_string(),
             "user.fencefs.epoch" => self
@@ -184,7 +184,7 @@ impl AttributeEditor {
             "user.fencefs.path" => {
                 self.tree.identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
             }
-            _ => return Err(unset()),
+            _ => return Err(no_such_attribute()),
         };
         Ok(text.into_bytes())
     }
@@ -196,7 +196,7 @@ impl AttributeEditor {
         let shown = names.iter().filter_map(|name| match name.as_str() {
             KEPT_ACCESS => Some(ACL_ACCESS),
             KEPT_DEFAULT => Some(ACL_DEFAULT),
-            name => (name.starts_with("user.") && !is_ours(name)).then_some(name),
+            name => (name.starts_with("user.") && !is_reserved_name(name)).then_some(name),
         });
         Ok(shown.flat_map(|name| name.bytes().chain([0])).collect())
     }
@@ -240,9 +240,9 @@ impl AttributeEditor {
             }
             RETAIN => self.set_retention(who, id, parse_seconds(name, value)?),
             TTL => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
-            _ if is_ours(name) => Err(not_ours_to_set()),
+            _ if is_reserved_name(name) => Err(read_only_attribute()),
             _ if name.starts_with("user.") => {
-                self.write_kept(id, subject, name, value, mode)?;
+                self.write_stored_xattr(id, subject, name, value, mode)?;
                 self.share_attribute(who, id, name, Some(value))
             }
             _ => Err(Error::new(Kind::Unsupported, "only user.* attributes and ACLs are supported")),
@@ -251,24 +251,24 @@ impl AttributeEditor {
 
     pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
         let subject = self.view.subject_to_change(who, id)?;
-        let name = std::str::from_utf8(name).map_err(|_| unset())?;
-        let remove = |subject, name| self.remove_kept(id, subject, name)?.then_some(()).ok_or_else(unset);
+        let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
+        let remove = |subject, name| self.remove_stored_xattr(id, subject, name)?.then_some(()).ok_or_else(no_such_attribute);
         match name {
             ACL_ACCESS => remove(subject, KEPT_ACCESS).and_then(|()| self.share_permissions(who, id)),
             ACL_DEFAULT => remove(subject, KEPT_DEFAULT),
-            RETAIN => self.retention(who, id)?.ok_or_else(unset).and_then(|_| self.set_retention(who, id, 0)),
-            TTL => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(unset),
-            _ if is_ours(name) => Err(not_ours_to_set()),
+            RETAIN => self.retention(who, id)?.ok_or_else(no_such_attribute).and_then(|_| self.set_retention(who, id, 0)),
+            TTL => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(no_such_attribute),
+            _ if is_reserved_name(name) => Err(read_only_attribute()),
             _ if name.starts_with("user.") => {
                 remove(subject, name).and_then(|()| self.share_attribute(who, id, name, None))
             }
-            _ => Err(unset()),
+            _ => Err(no_such_attribute()),
         }
     }
 
     /// Runs `change` on a key's record while a lease keeps removals waiting. `None` if the node has no record.
     fn change_record<T>(&self, id: NodeId, change: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
-        if self.is_top(id) {
+        if self.is_root_or_tenant_dir(id) {
             return Ok(None);
         }
         self.mover.migrate(id)?;
@@ -277,7 +277,7 @@ impl AttributeEditor {
         change().map(Some)
     }
 
-    fn write_kept(
+    fn write_stored_xattr(
         &self,
         id: NodeId,
         subject: Subject,
@@ -299,7 +299,7 @@ impl AttributeEditor {
     }
 
     /// Removes an attribute, and returns whether it existed.
-    fn remove_kept(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
+    fn remove_stored_xattr(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
         let of_record = || self.attributes.change_attributes(id, |file| os::xattr_remove(file, name));
         match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
@@ -308,13 +308,13 @@ impl AttributeEditor {
     }
 
     fn set_acl(&self, who: Caller, id: NodeId, subject: Subject, name: &str, acl: &Acl) -> Result<()> {
-        if !self.is_top(id) {
+        if !self.is_root_or_tenant_dir(id) {
             self.disk.note_acls();
         }
         match name {
-            ACL_DEFAULT => return self.write_kept(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set),
-            _ if acl.is_trivial() && !self.is_top(id) => drop(self.remove_kept(id, subject, KEPT_ACCESS)?),
-            _ => self.write_kept(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
+            ACL_DEFAULT => return self.write_stored_xattr(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set),
+            _ if acl.is_trivial() && !self.is_root_or_tenant_dir(id) => drop(self.remove_stored_xattr(id, subject, KEPT_ACCESS)?),
+            _ => self.write_stored_xattr(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
         }
         // The mode's permission bits must mirror the ACL's entries for the owner, the mask and others.
         let attr = os::stat(&*self.view.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
@@ -346,7 +346,7 @@ impl AttributeEditor {
             // An in-place edit is visible at once, so the epoch is checked now, before the first write.
             _ => {
                 let open =
-                    self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?;
+                    self.opens.node(id).filter(|open| open.is_written()).ok_or_else(read_only_attribute)?;
                 self.tree.require_epoch(&open.home, epoch)
             }
         }

@@ -22,7 +22,7 @@ use crate::workers::busy_poll::has_unread_request;
 use crate::workers::{Workers, proc_task};
 
 /// The time between two checks for a free loop. One request on a merely busy disk takes less than this.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most event loops that are added after the start.
 const MOST_ADDED: usize = 64;
@@ -101,7 +101,7 @@ pub(super) fn start<F: Filesystem>(
             }
         }
         was_busy = is_busy;
-        Some(LOOK)
+        Some(CHECK_INTERVAL)
     });
 }
 
@@ -120,7 +120,7 @@ fn add_loop(
 ) -> Result<()> {
     let failed = |e| Error::os("cannot start an event loop", e);
     let (kernel, ours) = UnixDatagram::pair().map_err(failed)?;
-    kernel.send(&greeting()).map_err(failed)?;
+    kernel.send(&fake_init_request()).map_err(failed)?;
     let session = Session::from_fd(handlers, ours.into(), acl, Config::default());
     let session = session.map_err(failed)?;
     let read = Number::of(session.as_fd());
@@ -134,7 +134,7 @@ fn add_loop(
 }
 
 /// A fake INIT. It sets the header's length, opcode and unique id, and the body's version (7.31) and read-ahead.
-fn greeting() -> [u8; 104] {
+fn fake_init_request() -> [u8; 104] {
     let mut message = [0; 104];
     let numbers = [(0, 104_u32), (4, 26), (8, 1), (40, 7), (44, 31), (48, 1 << 17)];
     for (at, number) in numbers {

@@ -67,7 +67,7 @@ const DROP_WAIT: Duration = Duration::from_secs(20);
 /// An upper bound on the size of a FUSE reply.
 const MOST_ANSWER_BYTES: usize = (1 << 20) + 4096;
 /// The message that ends the thread which forwards answers. No answer looks like it.
-const END: &[u8] = b"end";
+const END_OF_FORWARDING: &[u8] = b"end";
 
 /// Returns `LEAST_SERVICE`. A test can skip this wait, if it makes sure itself that its clients have retried.
 fn least_service() -> Duration {
@@ -125,10 +125,10 @@ impl ReleasePlan {
         let drained = self.drain(&hand_over, &root, Drain::begin(drain_wait, Instant::now()));
         hand_over.cache.pause_catching_up(false);
         drained?;
-        tell_given_up(&hand_over.opens.needing_the_daemon(), drain_wait);
+        log_abandoned_files(&hand_over.opens.needing_the_daemon(), drain_wait);
         hand_over.recovery.note_hand_over();
         hand_over.inodes.end_journal(hand_over.opens.nodes());
-        self.ask_again()
+        self.expire_cache_and_resend()
     }
 
     /// Closes the gate in turns, until the event loops rest for good. After an error the gate is open.
@@ -142,7 +142,7 @@ impl ReleasePlan {
             let left = hand_over.awaited_files(&mut drain);
             hand_over.gate.open();
             done?;
-            hand_over.outwait(left, &mut drain);
+            hand_over.wait_with_gate_open(left, &mut drain);
             // Sync now, while the gate is open. Otherwise calls would wait while the daemon's stop syncs these writes.
             if let Err(e) = hand_over.horizon.sync_names() {
                 log::info!("cannot prepare the hand-over: {e}");
@@ -205,7 +205,7 @@ impl ReleasePlan {
             let root = Arc::clone(root);
             // This statx wakes a loop that is blocked in the kernel. If none reads it, it goes to the next daemon.
             spawn(LEAVE, move || {
-                if let Err(e) = rustix::fs::statx(&*root, "", ASKING, StatxFlags::TYPE) {
+                if let Err(e) = rustix::fs::statx(&*root, "", FORCE_GETATTR, StatxFlags::TYPE) {
                     log::debug!("the request that wakes an event loop for the hand-over failed: {e}");
                 }
             })
@@ -228,7 +228,7 @@ impl ReleasePlan {
         if !hand_over.cache.is_settled_within(INVALIDATION_WAIT) {
             log::debug!("the hand-over does not wait for an invalidation that is slow");
         }
-        loops.send(END).map_err(failed)?;
+        loops.send(END_OF_FORWARDING).map_err(failed)?;
         if forwarder.join().is_err() {
             log::error!(
                 "the thread that forwards replies during a hand-over panicked; please report this bug"
@@ -238,7 +238,7 @@ impl ReleasePlan {
     }
 
     /// Has the kernel expire all cached entries and resend all unanswered requests, as far as it supports that.
-    fn ask_again(&self) -> Result<()> {
+    fn expire_cache_and_resend(&self) -> Result<()> {
         if !kernel::lacks(Feature::Epoch) {
             notify::raise_epoch(self.kernel.as_fd())?;
         }
@@ -246,10 +246,10 @@ impl ReleasePlan {
     }
 }
 
-const ASKING: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_FORCE_SYNC);
+const FORCE_GETATTR: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_FORCE_SYNC);
 
 /// Logs the open files that the hand-over gave up on. Their programs learn of it only at their next call, if they check.
-fn tell_given_up(open: &[String], wait: Duration) {
+fn log_abandoned_files(open: &[String], wait: Duration) {
     const NAMED: usize = 8;
     if open.is_empty() {
         return;
@@ -271,11 +271,11 @@ fn message_to_rest() -> [u8; 48] {
     message
 }
 
-/// Forwards replies from the socket to the kernel, each as one message, until [`END`] arrives.
+/// Forwards replies from the socket to the kernel, each as one message, until [`END_OF_FORWARDING`] arrives.
 fn forward_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
     let mut buffer = vec![0; MOST_ANSWER_BYTES];
     while let Ok(length) = answers.recv(&mut buffer)
-        && buffer[..length] != *END
+        && buffer[..length] != *END_OF_FORWARDING
     {
         if let Err(e) = rustix::io::write(kernel, &buffer[..length]) {
             log::debug!("the kernel no longer waits for a forwarded reply: {e}");
@@ -373,7 +373,7 @@ impl HandOver {
     }
 
     /// Waits with the gate open until none of `files` is awaited, or the last turn is due.
-    fn outwait(&self, mut files: OpenFiles, drain: &mut Drain) {
+    fn wait_with_gate_open(&self, mut files: OpenFiles, drain: &mut Drain) {
         loop {
             std::thread::sleep(OPEN_POLL);
             let awaited = self.awaited_files(drain);

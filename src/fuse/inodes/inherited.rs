@@ -31,9 +31,9 @@ use crate::tables::SplitMap;
 
 /// A callback that may create an inherited directory which a request uses and the store lacks. It gets the parent and the
 /// name. It runs on the request's thread with no lock held, perhaps on several threads at once.
-pub(crate) struct MakeDirectory(pub(crate) Box<Make>);
+pub(crate) struct MakeDirectory(pub(crate) Box<MakeDirectoryFn>);
 
-type Make = dyn Fn(&StandInState, NodeId, &[u8]) + Send + Sync;
+type MakeDirectoryFn = dyn Fn(&StandInState, NodeId, &[u8]) + Send + Sync;
 
 // The exported `Takeover` contains this type, and must keep both traits. A panic in the callback ends the daemon.
 impl std::panic::UnwindSafe for MakeDirectory {}
@@ -46,7 +46,7 @@ impl fmt::Debug for MakeDirectory {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum AdoptionState {
     Pending,
     Adopted(NodeId),
     /// The directory was adopted and then deleted. This daemon still knows the number, and the next will not.
@@ -54,32 +54,32 @@ pub(super) enum State {
     Struck,
 }
 
-impl State {
+impl AdoptionState {
     fn node(self) -> Option<NodeId> {
         match self {
-            State::Adopted(id) | State::Deleted(id) => Some(id),
-            State::Pending | State::Struck => None,
+            AdoptionState::Adopted(id) | AdoptionState::Deleted(id) => Some(id),
+            AdoptionState::Pending | AdoptionState::Struck => None,
         }
     }
 }
 
 /// Why a directory is resolved. A missing directory may be created only when a request uses it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
+enum ResolveCause {
     Use,
     Check,
 }
 
 #[derive(Default)]
-struct States {
-    by_position: Vec<State>,
+struct AdoptionTable {
+    by_position: Vec<AdoptionState>,
     adopted: SplitMap<NodeId, Position>,
     pending: usize,
     /// Struck numbers that the journal still lists.
     unwritten: Vec<u64>,
 }
 
-tables!(States { by_position, adopted, unwritten });
+tables!(AdoptionTable { by_position, adopted, unwritten });
 
 /// The inode numbers of earlier daemons, and the nodes that they stand for now.
 pub(in crate::fuse) struct InheritedInodes {
@@ -89,7 +89,7 @@ pub(in crate::fuse) struct InheritedInodes {
     records: Arc<Records>,
     top: NodeId,
     pub(super) places: Places,
-    states: RwLock<States>,
+    states: RwLock<AdoptionTable>,
     /// If this is set, a directory that the store lacks stays pending, and is passed on to the next daemon.
     make_missing: Option<MakeDirectory>,
     files: HashMap<u64, NodeId>,
@@ -150,9 +150,9 @@ impl InheritedInodes {
                 None => places.put(number, &target),
             }
         }
-        let first_state = |at| if places.is_current(at) { State::Pending } else { State::Struck };
-        let by_position: Vec<State> = (0..places.end()).map(first_state).collect();
-        let pending = by_position.iter().filter(|state| **state == State::Pending).count();
+        let first_state = |at| if places.is_current(at) { AdoptionState::Pending } else { AdoptionState::Struck };
+        let by_position: Vec<AdoptionState> = (0..places.end()).map(first_state).collect();
+        let pending = by_position.iter().filter(|state| **state == AdoptionState::Pending).count();
         let mut known = InheritedInodes {
             stand_in_state: Arc::clone(store.stand_in_state()),
             tree: Arc::clone(store.tree()),
@@ -161,7 +161,7 @@ impl InheritedInodes {
 
             top,
             places,
-            states: RwLock::new(States { by_position, pending, ..States::default() }),
+            states: RwLock::new(AdoptionTable { by_position, pending, ..AdoptionTable::default() }),
             make_missing,
             files: HashMap::new(),
             missing_files: Vec::new(),
@@ -176,7 +176,7 @@ impl InheritedInodes {
         if store.disk().is_stand_in() {
             known.searches = notes.searches;
         } else if notes.searches.count() > 0 {
-            closed = known.closed_to(&notes.searches);
+            closed = known.wrongly_searched_directories(&notes.searches);
             known.strike_children(|parent| closed.contains(&parent));
         }
         for (number, place) in notes.files {
@@ -197,7 +197,7 @@ impl InheritedInodes {
     }
 
     /// The directories that a stand-in let some user search, although the store's permissions deny that to the user.
-    fn closed_to(&self, searches: &Searches) -> HashSet<u64> {
+    fn wrongly_searched_directories(&self, searches: &Searches) -> HashSet<u64> {
         let stored = |number| {
             if number == ROOT.0 {
                 return Some(self.top);
@@ -227,66 +227,66 @@ impl InheritedInodes {
         self.records.child(dir, &name).is_none().then(|| (dir, name.into()))
     }
 
-    pub(super) fn state(&self, at: Position) -> State {
+    pub(super) fn state(&self, at: Position) -> AdoptionState {
         self.states.read().by_position[at as usize]
     }
 
     /// Finds the nodes of a pending directory and of its ancestors. No other function adopts a directory.
-    fn resolve(&self, at: Position, cause: Cause) -> State {
+    fn resolve(&self, at: Position, cause: ResolveCause) -> AdoptionState {
         let mut chain = Vec::new();
         let mut next = at;
         let mut above = loop {
             match self.state(next) {
-                State::Pending => chain.push(next),
+                AdoptionState::Pending => chain.push(next),
                 settled => break settled,
             }
             let (parent, _) = self.places.place(next);
             if parent == ROOT.0 {
-                break State::Adopted(self.top);
+                break AdoptionState::Adopted(self.top);
             }
             match self.places.of_number(parent) {
                 // A damaged journal may contain a cycle of parents.
                 Some(parent) if chain.len() <= self.places.end() as usize => next = parent,
-                _ => break State::Struck,
+                _ => break AdoptionState::Struck,
             }
         };
         for at in chain.into_iter().rev() {
             let found = match above {
-                State::Adopted(parent) => self.look_for(parent, at, cause),
-                State::Pending => State::Pending,
-                State::Deleted(_) | State::Struck => State::Struck,
+                AdoptionState::Adopted(parent) => self.find_in_store(parent, at, cause),
+                AdoptionState::Pending => AdoptionState::Pending,
+                AdoptionState::Deleted(_) | AdoptionState::Struck => AdoptionState::Struck,
             };
-            above = self.settle(at, found);
+            above = self.end_pending(at, found);
         }
         above
     }
 
     /// Asks the store for a pending directory whose parent is known.
-    fn look_for(&self, parent: NodeId, at: Position, cause: Cause) -> State {
-        let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return State::Struck };
+    fn find_in_store(&self, parent: NodeId, at: Position, cause: ResolveCause) -> AdoptionState {
+        let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return AdoptionState::Struck };
         let find = || self.records.child(parent, &name).filter(|id| self.records.is_directory(*id));
         if let Some(id) = find() {
-            return State::Adopted(id);
+            return AdoptionState::Adopted(id);
         }
         let missing = match &self.make_missing {
-            _ if self.removing.will_restore_directories_at(parent) => State::Pending,
+            _ if self.removing.will_restore_directories_at(parent) => AdoptionState::Pending,
             Some(MakeDirectory(make)) if parent == self.top || self.tree.is_named(parent) => {
-                if cause == Cause::Use {
+                if cause == ResolveCause::Use {
                     make(&self.stand_in_state, parent, &name);
                 }
-                State::Pending
+                AdoptionState::Pending
             }
-            _ => State::Struck,
+            _ => AdoptionState::Struck,
         };
         // The directory may have been made just now, or restored by a removal that has ended meanwhile.
-        find().map_or(missing, State::Adopted)
+        find().map_or(missing, AdoptionState::Adopted)
     }
 
     /// Adopts or strikes a pending directory, unless another thread has done so. Returns its state afterwards.
-    fn settle(&self, at: Position, found: State) -> State {
+    fn end_pending(&self, at: Position, found: AdoptionState) -> AdoptionState {
         let mut states = self.states.write();
         let before = states.by_position[at as usize];
-        if before != State::Pending || found == State::Pending {
+        if before != AdoptionState::Pending || found == AdoptionState::Pending {
             return before;
         }
         let is_free = |id: &NodeId| states.adopted.get(id).is_none();
@@ -295,7 +295,7 @@ impl InheritedInodes {
             Some(id) => states.adopted.insert(id, at),
             None => states.unwritten.push(self.places.number(at)),
         }
-        let state = adopted.map_or(State::Struck, State::Adopted);
+        let state = adopted.map_or(AdoptionState::Struck, AdoptionState::Adopted);
         states.by_position[at as usize] = state;
         states.pending -= 1;
         state
@@ -303,18 +303,18 @@ impl InheritedInodes {
 
     /// The inherited directory that a request names by this inode number.
     pub(in crate::fuse) fn directory(&self, number: u64) -> Option<NodeId> {
-        self.resolve(self.places.of_number(number)?, Cause::Use).node()
+        self.resolve(self.places.of_number(number)?, ResolveCause::Use).node()
     }
 
     /// Resolves an inherited directory's number before any request uses it. This never creates the directory.
     pub(in crate::fuse) fn adopt(&self, number: u64) -> Option<NodeId> {
-        self.resolve(self.places.of_number(number)?, Cause::Check).node()
+        self.resolve(self.places.of_number(number)?, ResolveCause::Check).node()
     }
 
     /// Resolves the inherited directory with this parent and name, if the journal lists one.
     pub(super) fn use_name(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.of_place((parent, &encode(name))) {
-            self.resolve(at, Cause::Use);
+            self.resolve(at, ResolveCause::Use);
         }
     }
 
@@ -323,7 +323,7 @@ impl InheritedInodes {
     }
 
     pub(in crate::fuse) fn is_pending(&self, number: u64) -> bool {
-        self.places.of_number(number).is_some_and(|at| self.state(at) == State::Pending)
+        self.places.of_number(number).is_some_and(|at| self.state(at) == AdoptionState::Pending)
     }
 
     /// The inode number that a directory has inherited, if any.
@@ -371,35 +371,35 @@ impl InheritedInodes {
     /// Whether the journal lists a node by an inherited number.
     pub(super) fn is_passed_on(&self, id: NodeId) -> bool {
         let at = self.number(id).and_then(|number| self.places.of_number(number));
-        at.is_some_and(|at| self.state(at) == State::Adopted(id))
+        at.is_some_and(|at| self.state(at) == AdoptionState::Adopted(id))
     }
 
     /// Notes that an adopted directory is deleted. Returns whether the journal listed it by its inherited number until now.
     pub(super) fn note_deleted(&self, id: NodeId) -> bool {
         let Some(at) = self.position_of(id) else { return false };
         let state = &mut self.states.write().by_position[at as usize];
-        std::mem::replace(state, State::Deleted(id)) == State::Adopted(id)
+        std::mem::replace(state, AdoptionState::Deleted(id)) == AdoptionState::Adopted(id)
     }
 
     /// Strikes a number if it is still pending.
     pub(in crate::fuse) fn strike(&self, number: u64) {
         if let Some(at) = self.places.of_number(number) {
-            self.settle(at, State::Struck);
+            self.end_pending(at, AdoptionState::Struck);
         }
     }
 
     /// Strikes the inherited directory with this parent and name, unless the store still has it there.
     pub(super) fn strike_name(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.of_place((parent, &encode(name))) {
-            self.resolve(at, Cause::Check);
-            self.settle(at, State::Struck);
+            self.resolve(at, ResolveCause::Check);
+            self.end_pending(at, AdoptionState::Struck);
         }
     }
 
     /// Strikes the pending directories whose parent's number `is_parent` accepts. Their descendants then fail to resolve.
     pub(super) fn strike_children(&self, is_parent: impl Fn(u64) -> bool) {
         for at in (0..self.places.end()).filter(|at| is_parent(self.places.place(*at).0)) {
-            self.settle(at, State::Struck);
+            self.end_pending(at, AdoptionState::Struck);
         }
     }
 

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Inodes;
-use super::inherited::State;
+use super::inherited::AdoptionState;
 use super::lines::{self, JournalPlace, Line};
 use super::places::Position;
 use super::postponed::{self, Postponed};
@@ -205,13 +205,13 @@ impl Inodes {
         let mut others = Vec::new();
         for at in positions {
             match self.inherited.state(at) {
-                State::Pending => {
+                AdoptionState::Pending => {
                     text.push_str(places.line(at));
                     journal.lines += 1;
                 }
-                State::Adopted(id) => others.extend(self.line_of_directory(id)),
-                State::Deleted(_) => {}
-                State::Struck => continue,
+                AdoptionState::Adopted(id) => others.extend(self.line_of_directory(id)),
+                AdoptionState::Deleted(_) => {}
+                AdoptionState::Struck => continue,
             }
             if journal.cached.is_some() {
                 others.push(Line::Cached(places.number(at)));

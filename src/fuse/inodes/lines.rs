@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::incarnation::Incarnation;
 use super::put_name::PutName;
-use super::unfinished::{Move, Put};
+use super::unfinished::{DirectoryMove, Put};
 use crate::percent::encode;
 use crate::store::User;
 
@@ -61,9 +61,9 @@ pub(super) enum Line<'a> {
     /// The state of a put through a temporary file. `None` says that it has ended.
     Put(PutName, Option<Put>),
     /// A directory is about to be renamed, so its puts may be under either path.
-    PutsMoving(Move),
+    PutsMoving(DirectoryMove),
     /// That rename has ended, and the puts are listed under their true path.
-    PutsSettled(Move),
+    PutsSettled(DirectoryMove),
 }
 
 /// The numbers of all inodes that the kernel may have. The journal lists them only if the kernel lacks the FUSE epoch.

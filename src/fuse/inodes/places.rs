@@ -11,7 +11,7 @@ use hashbrown::DefaultHashBuilder;
 
 use super::lines::{JournalPlace, Line};
 use super::searches::Searches;
-use super::unfinished::{Move, UnfinishedPuts};
+use super::unfinished::{DirectoryMove, UnfinishedPuts};
 use crate::long_step::{LongStep, Phase};
 
 const LINES_PER_REPORT: usize = 1 << 14;
@@ -24,16 +24,16 @@ pub(super) type Position = u32;
 pub(super) struct Places {
     /// The lines of all entries, one after another.
     text: String,
-    entries: Vec<Entry>,
+    entries: Vec<PlaceEntry>,
     hasher: DefaultHashBuilder,
-    by_number: Chains,
-    by_place: Chains,
+    by_number: HashChains,
+    by_place: HashChains,
 }
 
 tables!(Places { entries, by_number, by_place });
 
 #[derive(Debug)]
-struct Entry {
+struct PlaceEntry {
     number: u64,
     parent: u64,
     /// Where the line ends in the text.
@@ -42,7 +42,7 @@ struct Entry {
     is_current: bool,
 }
 
-impl Entry {
+impl PlaceEntry {
     fn place<'a>(&self, text: &'a str) -> (u64, &'a str) {
         let newline = self.end - 1;
         (self.parent, &text[newline - self.word_bytes as usize..newline])
@@ -51,7 +51,7 @@ impl Entry {
 
 /// What a journal says besides the places of directories.
 #[derive(Default)]
-pub(super) struct Notes<'a> {
+pub(super) struct JournalNotes<'a> {
     /// The files that were open.
     pub(super) files: HashMap<u64, JournalPlace<'a>>,
     /// The targets of the renames that the journal shows as begun but not ended.
@@ -62,11 +62,11 @@ pub(super) struct Notes<'a> {
     pub(super) searches: Searches,
     pub(super) puts: UnfinishedPuts,
     /// The renames of directories that have a `PutsMoving` line but no `PutsSettled` line.
-    unsettled: Vec<Move>,
+    unsettled: Vec<DirectoryMove>,
 }
 
 impl Places {
-    pub(super) fn read(text: &str) -> (Places, Notes<'_>) {
+    pub(super) fn read(text: &str) -> (Places, JournalNotes<'_>) {
         let step = LongStep::begin(Phase::Inheriting);
         let mut places = Places { text: String::with_capacity(text.len()), ..Places::default() };
         let mut others = Vec::new();
@@ -84,7 +84,7 @@ impl Places {
             places.index(first..places.end().min(first + LINES_PER_REPORT as Position));
             step.advance(LINES_PER_REPORT);
         }
-        let mut notes = Notes::default();
+        let mut notes = JournalNotes::default();
         for (line, end) in others {
             places.apply(line, end, &mut notes);
         }
@@ -94,7 +94,7 @@ impl Places {
     }
 
     /// Applies a line that gives no directory's place, and that follows the entries before `end`.
-    fn apply<'a>(&mut self, line: Line<'a>, end: Position, notes: &mut Notes<'a>) {
+    fn apply<'a>(&mut self, line: Line<'a>, end: Position, notes: &mut JournalNotes<'a>) {
         match line {
             Line::At(number, place) => _ = notes.files.insert(number, place),
             Line::Moving(number, place) => {
@@ -127,7 +127,7 @@ impl Places {
     fn push(&mut self, line: &str, number: u64, place: &JournalPlace<'_>) {
         self.text.push_str(line);
         let word_bytes = place.word.len() as u32;
-        self.entries.push(Entry {
+        self.entries.push(PlaceEntry {
             number,
             parent: place.parent,
             end: self.text.len(),
@@ -195,17 +195,17 @@ impl Places {
 /// Filling it takes no branch that depends on a bucket, so the processor fetches many buckets at once.
 /// An ordinary table waits for memory at each insertion.
 #[derive(Debug, Default)]
-struct Chains {
+struct HashChains {
     heads: Vec<Position>,
     /// For each position, its hash and the next position of its chain.
     links: Vec<(u32, Position)>,
 }
 
-tables!(Chains { heads, links });
+tables!(HashChains { heads, links });
 
 const CHAIN_END: Position = Position::MAX;
 
-impl Chains {
+impl HashChains {
     fn push(&mut self, hash: u64) {
         self.links.push((hash as u32, CHAIN_END));
     }
@@ -247,7 +247,7 @@ impl Chains {
 
 /// A fuzz target: parses any text as a journal, and checks that its lines round-trip and that its index is consistent.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(in crate::fuse) fn rewrites(text: &str) {
+pub(in crate::fuse) fn check_round_trip(text: &str) {
     for line in text.split_inclusive('\n').filter_map(Line::parse) {
         assert_eq!(Line::parse(&line.to_string()), Some(line));
     }
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     fn current(text: &str) -> String {
-        rewrites(text);
+        check_round_trip(text);
         let (places, _) = Places::read(text);
         (0..places.end()).filter(|at| places.is_current(*at)).map(|at| places.line(at)).collect()
     }

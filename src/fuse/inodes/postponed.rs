@@ -67,12 +67,12 @@ pub(super) fn unwritten(file: &File) -> std::io::Result<String> {
     }
     let mut page = [0; PAGE_BYTES];
     file.read_exact_at(&mut page, PAGE_START)?;
-    let bytes = lacking(&page, file_bytes).unwrap_or_default();
+    let bytes = unwritten_part(&page, file_bytes).unwrap_or_default();
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
 /// The page's bytes that belong after the file's end. An older daemon's text in this page never gives a valid offset.
-fn lacking(page: &[u8], file_bytes: u64) -> Option<&[u8]> {
+fn unwritten_part(page: &[u8], file_bytes: u64) -> Option<&[u8]> {
     let (offset, rest) = page.split_first_chunk()?;
     let (length, bytes) = rest.split_first_chunk()?;
     let written_bytes = file_bytes.checked_sub(u64::from_ne_bytes(*offset))?;

@@ -12,7 +12,7 @@ use crate::fuse::inodes::Inodes;
 use crate::fuse::inodes::journal::Journal;
 use crate::fuse::inodes::lines::Line;
 use crate::fuse::inodes::put_name::PutName;
-use crate::fuse::inodes::unfinished::{Change, Loss, Move, Put, UnfinishedPuts};
+use crate::fuse::inodes::unfinished::{PutChange, Loss, DirectoryMove, Put, UnfinishedPuts};
 use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
 use crate::store::tree::KeyTree;
@@ -68,7 +68,7 @@ impl LockedPuts<'_> {
         Some(self.path_of(at.dir)?.join(&at.name))
     }
 
-    fn apply(&mut self, changes: Vec<Change>) {
+    fn apply(&mut self, changes: Vec<PutChange>) {
         for (name, put) in &changes {
             self.puts.list.set(name.clone(), *put);
         }
@@ -83,7 +83,7 @@ impl LockedPuts<'_> {
     }
 
     /// Notes that the directory `id` is about to be renamed to `to`. Returns both paths, or `None` if one cannot be found.
-    fn begin_move(&mut self, id: NodeId, to: &EntryName) -> Option<Move> {
+    fn begin_move(&mut self, id: NodeId, to: &EntryName) -> Option<DirectoryMove> {
         let to = self.name_of(to)?;
         let from = self.path_of(id)?;
         self.puts.moving.push((id, from.clone()));
@@ -91,7 +91,7 @@ impl LockedPuts<'_> {
         Some((from, to))
     }
 
-    fn end_move(&mut self, id: NodeId, (from, to): Move) {
+    fn end_move(&mut self, id: NodeId, (from, to): DirectoryMove) {
         let is_removed = self.path_of(id).is_none();
         let listed = self.puts.moving.extract_if(.., |(other, _)| *other == id).next();
         if let Some((_, listed)) = listed.filter(|_| is_removed) {

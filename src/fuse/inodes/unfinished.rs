@@ -91,10 +91,10 @@ impl Put {
 }
 
 /// A put's new state. `None` says that it has ended.
-pub(super) type Change = (PutName, Option<Put>);
+pub(super) type PutChange = (PutName, Option<Put>);
 
 /// A directory's path before and after a rename.
-pub(super) type Move = (PutName, PutName);
+pub(super) type DirectoryMove = (PutName, PutName);
 
 /// The unfinished puts of a mount. Each has a sequence number, which rises with every change.
 #[derive(Debug, Default)]
@@ -140,7 +140,7 @@ impl UnfinishedPuts {
     }
 
     /// The changes that move the puts to their new paths, after their directories were renamed at the same time.
-    pub(super) fn follow(&self, moves: &[Move]) -> Vec<Change> {
+    pub(super) fn follow(&self, moves: &[DirectoryMove]) -> Vec<PutChange> {
         let mut outer_first: Vec<_> = moves.iter().collect();
         outer_first.sort_by_key(|(from, _)| from.depth());
         let mut moved = BTreeMap::new();
@@ -154,13 +154,13 @@ impl UnfinishedPuts {
     }
 
     /// The changes that list the puts under both paths, if it is unknown whether their directory has moved.
-    pub(super) fn copy(&self, (from, to): &Move) -> Vec<Change> {
+    pub(super) fn copy(&self, (from, to): &DirectoryMove) -> Vec<PutChange> {
         let copies = self.below(from).map(|(name, put)| (name.moved(from, to), put));
         copies.map(|(name, put)| (name.clone(), Some(put.merged(self.get(&name))))).collect()
     }
 
     /// Lists the puts under every path that they may have after the renames which a crash has interrupted.
-    pub(super) fn copy_for_all(&mut self, moves: &[Move]) {
+    pub(super) fn copy_for_all(&mut self, moves: &[DirectoryMove]) {
         // One of these directories may be inside another, and either may have moved first.
         for one in moves.iter().chain(moves) {
             self.copy(one).into_iter().for_each(|(name, put)| self.set(name, put));

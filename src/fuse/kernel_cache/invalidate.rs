@@ -35,14 +35,14 @@ pub(in crate::fuse) enum Invalidation {
     Then(Job),
 }
 
-type Ask = Box<dyn FnOnce(&Notifier) -> std::io::Result<()> + Send>;
+type Notification = Box<dyn FnOnce(&Notifier) -> std::io::Result<()> + Send>;
 
 /// Sends invalidations that may wait for a lock in the kernel, and blocks until they are done.
 pub(in crate::fuse) enum Invalidator {
-    Here(Notifier),
+    OnCallingThread(Notifier),
     /// Sends them through a helper thread that shares none of the daemon's descriptors.
-    Apart {
-        asks: mpsc::Sender<Ask>,
+    OnHelperThread {
+        notifications: mpsc::Sender<Notification>,
         answers: mpsc::Receiver<std::io::Result<()>>,
     },
 }
@@ -54,9 +54,9 @@ impl Invalidator {
     }
 
     pub(super) fn of(notifier: Notifier, connection: Number) -> Self {
-        Self::apart(notifier.clone(), connection).unwrap_or_else(|e| {
+        Self::with_helper_thread(notifier.clone(), connection).unwrap_or_else(|e| {
             log::info!("cannot isolate an invalidation thread, so a crash may leave the store locked: {e}");
-            Invalidator::Here(notifier)
+            Invalidator::OnCallingThread(notifier)
         })
     }
 
@@ -76,8 +76,8 @@ impl Invalidator {
         }
     }
 
-    fn apart(notifier: Notifier, connection: Number) -> Result<Self> {
-        let (asks, asked) = mpsc::channel::<Ask>();
+    fn with_helper_thread(notifier: Notifier, connection: Number) -> Result<Self> {
+        let (notifications, queued) = mpsc::channel::<Notification>();
         let (answer, answers) = mpsc::channel();
         let (sender, receiver) = mpsc::channel();
         spawn(HELD_THREADS, move || {
@@ -87,21 +87,21 @@ impl Invalidator {
                 return;
             }
             // From here on, this thread must not use, open or drop any other descriptor, not even to log.
-            while let Ok(ask) = asked.recv() {
+            while let Ok(ask) = queued.recv() {
                 if answer.send(ask(&notifier)).is_err() {
                     return;
                 }
             }
         })?;
         receiver.recv().expect("the thread tells before it ends")?;
-        Ok(Invalidator::Apart { asks, answers })
+        Ok(Invalidator::OnHelperThread { notifications, answers })
     }
 
     fn ask(&self, what: &str, ask: impl FnOnce(&Notifier) -> std::io::Result<()> + Send + 'static) {
         let answer = match self {
-            Invalidator::Here(notifier) => ask(notifier),
-            Invalidator::Apart { asks, answers } => {
-                asks.send(Box::new(ask)).expect("the thread lives as long as this");
+            Invalidator::OnCallingThread(notifier) => ask(notifier),
+            Invalidator::OnHelperThread { notifications, answers } => {
+                notifications.send(Box::new(ask)).expect("the thread lives as long as this");
                 answers.recv().expect("the thread answers")
             }
         };

@@ -42,7 +42,7 @@ pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Resul
         invalidator.run(invalidation);
         // An invalidator without a helper thread is kept for reuse only if there is no other.
         let mut idle = idle.lock();
-        if idle.is_empty() || matches!(invalidator, Invalidator::Apart { .. }) {
+        if idle.is_empty() || matches!(invalidator, Invalidator::OnHelperThread { .. }) {
             idle.push(invalidator);
         }
     })

@@ -23,7 +23,7 @@ const ENTRY_HEAD_BYTES: usize = 24;
 
 /// The listing that fills the kernel's cache: the first one since the directory's last change.
 #[derive(Clone, Copy)]
-pub(super) struct Filler {
+pub(super) struct FillingListing {
     tid: u32,
     /// The cookie of the last entry that this listing was sent.
     cookie: u64,
@@ -31,7 +31,7 @@ pub(super) struct Filler {
     page_bytes: usize,
 }
 
-impl Filler {
+impl FillingListing {
     /// Counts an entry's bytes as the kernel's `fuse_add_dirent_to_cache` does. An entry that is sent again counts once.
     fn count(&mut self, cookie: u64, name_bytes: usize) {
         if cookie > self.cookie {
@@ -65,7 +65,7 @@ impl KernelCache {
             self.spoil_listing(self.inodes.number(dir));
         }
         if let Some(first) = self.listed.lock().get_mut(&dir) {
-            first.get_or_insert(Filler { tid, cookie: 0, page_bytes: 0 });
+            first.get_or_insert(FillingListing { tid, cookie: 0, page_bytes: 0 });
         }
     }
 

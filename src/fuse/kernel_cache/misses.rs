@@ -34,14 +34,14 @@ use crate::sync::spawn;
 use crate::tables::SplitMap;
 
 /// One name in this many is noted, and the total is estimated from that sample.
-const SAMPLED: u64 = 16;
+const SAMPLE_ONE_IN: u64 = 16;
 /// This many missing names are allowed however small the store is. The kernel frees them within 10 ms.
 const LEAST_ALLOWED: u64 = 8192;
 /// After this time the next drop may begin, even if the kernel has not ended the last one.
 const DROP_WAIT: Duration = Duration::from_secs(600);
 /// The least time between two drops, since one tenant's misses cost every tenant its cached names.
 /// A longer one would let a storm of misses leave more than the kernel frees within 20 ms.
-const PAUSE: Duration = Duration::from_millis(250);
+const PAUSE_BETWEEN_DROPS: Duration = Duration::from_millis(250);
 
 /// The missing names that the kernel may remember.
 #[derive(Default)]
@@ -60,7 +60,7 @@ tables!(Misses { sample });
 
 impl Misses {
     fn sampled(&self, dir: impl Hash, name: &[u8]) -> Option<u64> {
-        Some(self.hasher.hash_one((dir, name))).filter(|hash| hash % SAMPLED == 0)
+        Some(self.hasher.hash_one((dir, name))).filter(|hash| hash % SAMPLE_ONE_IN == 0)
     }
 }
 
@@ -84,7 +84,7 @@ impl KernelCache {
         let Some(hash) = self.misses.sampled(dir, name) else { return };
         let mut sample = self.misses.sample.lock();
         sample.insert(hash, ());
-        let names = sample.len() as u64 * SAMPLED;
+        let names = sample.len() as u64 * SAMPLE_ONE_IN;
         drop(sample);
         if names > LEAST_ALLOWED
             && names > self.tree.key_count()
@@ -107,8 +107,8 @@ impl KernelCache {
         let target = self.device().zip(self.misses.mount.get().cloned());
         let is_dropping = Arc::clone(&self.misses.is_dropping);
         let started = spawn("fencefs-misses", move || {
-            let paused = dropped_at.lock().map_or(PAUSE, |at| at.elapsed());
-            std::thread::sleep(PAUSE.saturating_sub(paused));
+            let paused = dropped_at.lock().map_or(PAUSE_BETWEEN_DROPS, |at| at.elapsed());
+            std::thread::sleep(PAUSE_BETWEEN_DROPS.saturating_sub(paused));
             let dropped = std::mem::take(&mut *sample.lock());
             drop(dropped);
             if let Some((device, (mountpoint, connection))) = target

@@ -117,7 +117,7 @@ pub(super) struct KernelCache {
     /// Entries whose invalidation is queued. Until it is done, the kernel may still resolve them to their old inodes.
     stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
-    listed: Mutex<SplitMap<NodeId, Option<listings::Filler>>>,
+    listed: Mutex<SplitMap<NodeId, Option<listings::FillingListing>>>,
     /// Directories listed while a key was being created in them. The key may appear only after close(2) has returned.
     listed_early: Mutex<HashSet<NodeId>>,
     /// The kernel may still have an earlier daemon's listing of any directory.

@@ -43,7 +43,7 @@ const FILE_BYTES: u32 = 256 << 10;
 
 /// Counts the requests that the kernel has sent to the probe's filesystem.
 #[derive(Default)]
-struct Counts {
+struct RequestCounts {
     /// The look-ups, and the requests for the file's attributes.
     entries: AtomicU32,
     root_acls: AtomicU32,
@@ -51,7 +51,7 @@ struct Counts {
 }
 
 /// A filesystem with one file, which counts the requests that it gets.
-struct Counting(Arc<Counts>);
+struct CountingFilesystem(Arc<RequestCounts>);
 
 fn attr_of(ino: INodeNo) -> FileAttr {
     let kind = if ino == INodeNo::ROOT { FileType::Directory } else { FileType::RegularFile };
@@ -60,7 +60,7 @@ fn attr_of(ino: INodeNo) -> FileAttr {
     FileAttr { ino, kind, perm: 0o555, nlink: 1, size: FILE_BYTES.into(), uid, ..negative() }
 }
 
-impl Filesystem for Counting {
+impl Filesystem for CountingFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         // If the kernel lacks this feature, it asks for no ACL, which is a valid result too.
         _ = config.add_capabilities(InitFlags::FUSE_POSIX_ACL);
@@ -123,8 +123,8 @@ fn failed(e: impl Into<std::io::Error>) -> Error {
 }
 
 fn probe() -> Result<(Vec<Feature>, Limits)> {
-    let counts = Arc::new(Counts::default());
-    let counting = || Counting(Arc::clone(&counts));
+    let counts = Arc::new(RequestCounts::default());
+    let counting = || CountingFilesystem(Arc::clone(&counts));
     let (session, root) = mount_nowhere(counting()).or_else(|_| mount_and_detach(counting()))?;
     let notifier = session.notifier();
     let device = device::duplicate(&session)?;
@@ -156,7 +156,7 @@ fn probe() -> Result<(Vec<Feature>, Limits)> {
     Ok((lacking, limits))
 }
 
-fn try_limits(root: &OwnedFd, counts: &Counts) -> Result<Limits> {
+fn try_limits(root: &OwnedFd, counts: &RequestCounts) -> Result<Limits> {
     let causes_request = |name: &str, count: &AtomicU32| -> Result<bool> {
         let before = count.load(Ordering::SeqCst);
         stat(root, name)?;
@@ -164,7 +164,7 @@ fn try_limits(root: &OwnedFd, counts: &Counts) -> Result<Limits> {
     };
     let takes_long_names = causes_request(&"n".repeat(kernel::SHORT_NAME_BYTES + 1), &counts.entries)?;
     let asks_for_root_acl = causes_request(FILE, &counts.root_acls)?;
-    call_apart(root, || {
+    call_on_isolated_thread(root, || {
         fail::fail_point!("kernel.short_reads", |_| ());
         if let Ok(file) = rustix::fs::openat(root, FILE, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
             _ = rustix::io::read(file, vec![0; FILE_BYTES as usize].as_mut_slice());
@@ -175,12 +175,12 @@ fn try_limits(root: &OwnedFd, counts: &Counts) -> Result<Limits> {
 }
 
 fn stat(root: &OwnedFd, name: &str) -> Result<()> {
-    call_apart(root, || _ = rustix::fs::statat(root, name, AtFlags::empty()))
+    call_on_isolated_thread(root, || _ = rustix::fs::statat(root, name, AtFlags::empty()))
 }
 
 /// Makes calls on a thread that does not share the daemon's descriptors. If the daemon were killed meanwhile, any
 /// other thread would keep the connection open, and wait for its answer for ever.
-fn call_apart(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
+fn call_on_isolated_thread(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
     let call = || {
         // Before Linux 5.9 the thread cannot close its copies, and goes on with them.
         drop(Number::of(root.as_fd()).part_keeping_only());
@@ -194,7 +194,7 @@ fn call_apart(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
 }
 
 /// Mounts the filesystem without a mountpoint, which needs root. Returns the session and the root directory.
-fn mount_nowhere(filesystem: Counting) -> Result<(Session<Counting>, OwnedFd)> {
+fn mount_nowhere(filesystem: CountingFilesystem) -> Result<(Session<CountingFilesystem>, OwnedFd)> {
     let device = device::open_device()?;
     let root = mounts::detached(&device, Path::new("probe"), &MountSettings::default()).map_err(failed)?;
     let session = Session::from_fd(filesystem, device, SessionACL::All, Config::default());
@@ -202,7 +202,7 @@ fn mount_nowhere(filesystem: Counting) -> Result<(Session<Counting>, OwnedFd)> {
 }
 
 /// Like `mount_nowhere`, but for any user: mounts on a temporary directory, and detaches the mount again.
-fn mount_and_detach(filesystem: Counting) -> Result<(Session<Counting>, OwnedFd)> {
+fn mount_and_detach(filesystem: CountingFilesystem) -> Result<(Session<CountingFilesystem>, OwnedFd)> {
     let place = std::env::temp_dir().join(format!("fencefs-probe-{}", uuid::Uuid::new_v4()));
     rustix::fs::mkdir(&place, Mode::RWXU).map_err(failed)?;
     let mounted = Session::new(filesystem, &place, &Config::default()).map_err(failed).and_then(|session| {

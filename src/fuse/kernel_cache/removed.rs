@@ -50,10 +50,10 @@ impl KernelCache {
             self.forget_attributes(*directory);
         }
         let is_pruned = self.prune(&known).inspect_err(|e| log::debug!("{e}")).is_ok();
-        let held = if is_pruned { self.still_held(known) } else { known };
-        held.iter().for_each(|id| self.forget_attributes(*id));
-        let forgotten = self.forget_entries(&held);
-        if !self.are_forgotten(&forgotten) {
+        let in_use = if is_pruned { self.still_in_use(known) } else { known };
+        in_use.iter().for_each(|id| self.forget_attributes(*id));
+        let forgotten = self.forget_entries(&in_use);
+        if !self.wait_until_forgotten(&forgotten) {
             self.overdue.lock().extend(directories.first().map(|(tenant, _)| (*tenant, forgotten)));
             log::debug!(
                 "a directory of a removed tenant is locked; its cached entries are invalidated later"
@@ -66,9 +66,9 @@ impl KernelCache {
                 }
             }
             // A look-up that was answered before the removal may have cached the attributes again.
-            held.iter().for_each(|id| self.forget_attributes(*id));
+            in_use.iter().for_each(|id| self.forget_attributes(*id));
         }
-        let gone: Vec<_> = held.into_iter().filter(|id| !self.tree.outlasts_removal(*id)).collect();
+        let gone: Vec<_> = in_use.into_iter().filter(|id| !self.tree.outlasts_removal(*id)).collect();
         self.inodes.note_gone(&gone);
         self.await_inherited_listings();
     }
@@ -85,7 +85,7 @@ impl KernelCache {
     }
 
     /// Waits while the kernel releases pruned nodes. Returns the nodes that are still in use.
-    fn still_held(&self, mut known: Vec<NodeId>) -> Vec<NodeId> {
+    fn still_in_use(&self, mut known: Vec<NodeId>) -> Vec<NodeId> {
         let mut before = usize::MAX;
         while !known.is_empty() && known.len() < before {
             before = known.len();
@@ -124,7 +124,7 @@ impl KernelCache {
 
     /// Waits until all senders of `forgotten` are gone, and returns whether they are. A slow entry ends the wait if
     /// a request waits for a fence, since that request may hold the entry's lock.
-    fn are_forgotten(&self, forgotten: &Receiver<()>) -> bool {
+    fn wait_until_forgotten(&self, forgotten: &Receiver<()>) -> bool {
         let deadline = Instant::now() + entries_wait();
         let may_be_locked = || Arc::strong_count(&self.fenced_requests) > 1;
         loop {
@@ -142,7 +142,7 @@ impl KernelCache {
         let mut overdue = self.overdue.lock();
         let opened: Vec<_> = overdue.extract_if(.., |(tenant, _)| !self.is_being_removed(*tenant)).collect();
         drop(overdue);
-        if !opened.iter().all(|(_, forgotten)| self.are_forgotten(forgotten)) {
+        if !opened.iter().all(|(_, forgotten)| self.wait_until_forgotten(forgotten)) {
             log::debug!("a removal ends before the kernel has dropped all its entries");
         }
     }

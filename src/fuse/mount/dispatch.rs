@@ -56,7 +56,7 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use super::in_hand::{Dispatcher, InHand};
+use super::in_hand::{Dispatcher, RequestGuard};
 use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
 use crate::control::request_times::Operation;
 use crate::control::stand_in::Asked;
@@ -93,33 +93,33 @@ use crate::workers::pool::Work;
 #[cfg(feature = "failpoints")]
 use crate::fuse::at_rest;
 
-impl InHand<'_> {
+impl RequestGuard<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
-    fn locker(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
-        let who = self.sender(req);
+    fn caller_with_locks(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
+        let who = self.counted_caller(req);
         let may_retry = !self.tickets.has_ticket(who);
         Locked { who: self.tickets.arrive(who, Call::Other, NOWHERE), dirs, may_retry, call: Call::Other }
     }
 
     /// The caller of a request that is never part of a retry.
     fn caller(&self, req: &Request) -> Caller {
-        self.tickets.arrive(self.sender(req), Call::Other, NOWHERE)
+        self.tickets.arrive(self.counted_caller(req), Call::Other, NOWHERE)
     }
 
     /// The caller of a request about `ino`, which may be part of a retry.
     fn caller_at(&self, req: &Request, call: Call, ino: INodeNo) -> Caller {
-        self.tickets.arrive(self.sender(req), call, self.inodes.node_or_nowhere(ino))
+        self.tickets.arrive(self.counted_caller(req), call, self.inodes.node_or_nowhere(ino))
     }
 
     /// The caller of a request. This also counts the request as one that a program waits for.
-    fn sender(&self, req: &Request) -> Caller {
+    fn counted_caller(&self, req: &Request) -> Caller {
         self.workers.count_request();
         self.idmap.caller(req)
     }
 
     /// The caller of a request that creates a file, with the owner that the file gets.
     fn creator(&self, req: &Request, parent: INodeNo, owner: Owner) -> Locked {
-        let locked = self.locker(req, [parent; 2]);
+        let locked = self.caller_with_locks(req, [parent; 2]);
         Locked { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
     }
 
@@ -171,7 +171,7 @@ impl InHand<'_> {
         reply: ReplyEmpty,
         remove: impl Fn(&DirectoryEditor, Caller, &RequestName) -> Result<()> + Send + 'static,
     ) {
-        let locked = self.locker(req, [name.parent; 2]);
+        let locked = self.caller_with_locks(req, [name.parent; 2]);
         self.cache.note_missing(self.inodes.node_or_nowhere(name.parent), &name.name);
         let plan = Plan { work: Work::Free, ..self.scheduler.plan_names(locked, &[&name]) };
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| remove(editor, locked.who, &name);
@@ -219,7 +219,7 @@ impl Filesystem for Dispatcher {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let fs = self.begin("lookup", Operation::Lookup, parent);
         known!(fs, parent, reply);
-        let who = fs.sender(req);
+        let who = fs.counted_caller(req);
         let request = RequestName::new(parent, name);
         let serve = move |resolver: &Arc<NameResolver>, reply| resolver.lookup(who, request, reply);
         fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, serve);
@@ -367,7 +367,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("rename", Operation::Rename, parent);
         screen!(fs, req, reply, Asked::Rename, About::Name(&RequestName::new(parent, name)));
         screen!(fs, req, reply, Asked::Rename, About::NewName(&RequestName::new(newparent, newname), File));
-        let locked = fs.locker(req, [parent, newparent]);
+        let locked = fs.caller_with_locks(req, [parent, newparent]);
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
@@ -391,7 +391,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("link", Operation::Other, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
-        let locked = fs.locker(req, [newparent; 2]);
+        let locked = fs.caller_with_locks(req, [newparent; 2]);
         let new = RequestName::new(newparent, newname);
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
         fs.directory_editor.link(locked, ino, new, reply);
@@ -421,7 +421,7 @@ impl Filesystem for Dispatcher {
         known!(fs, ino, reply);
         screen!(fs, req, reply, Asked::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
-        let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.root_may(who, ino, mask);
+        let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.check_root_access(who, ino, mask);
         fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
     }
 

@@ -17,21 +17,21 @@ use crate::workers::request::{Context, Entered, Request};
 pub(super) struct Dispatcher(Arc<Fs>);
 
 /// A guard that lends the filesystem to a handler, and counts its request as running until it is dropped.
-pub(super) struct InHand<'a> {
+pub(super) struct RequestGuard<'a> {
     fs: &'a Arc<Fs>,
     context: Option<Entered>,
     operation: Operation,
 }
 
 /// A request about an inode, whose stopwatch records its time when it is dropped.
-struct Timed<Stopwatch> {
+struct TimedRequest<Stopwatch> {
     access: Weak<AccessControl>,
     ino: INodeNo,
     tenant: OnceLock<Option<u32>>,
     _stopwatch: Stopwatch,
 }
 
-impl<Stopwatch: Send + Sync> Request for Timed<Stopwatch> {
+impl<Stopwatch: Send + Sync> Request for TimedRequest<Stopwatch> {
     fn tenant(&self) -> Option<u32> {
         *self.tenant.get_or_init(|| self.access.upgrade()?.tenant_number(self.ino))
     }
@@ -49,11 +49,11 @@ impl Dispatcher {
     }
 
     /// Begins a request about `ino`, whose time the metrics show under `operation`.
-    pub(super) fn begin(&self, handler: &'static str, operation: Operation, ino: INodeNo) -> InHand<'_> {
+    pub(super) fn begin(&self, handler: &'static str, operation: Operation, ino: INodeNo) -> RequestGuard<'_> {
         let mut request = self.begin_untimed(handler);
         let _stopwatch = self.0.removals.request_times.start(operation);
         let timed =
-            Timed { access: Arc::downgrade(&self.0.access), ino, tenant: OnceLock::new(), _stopwatch };
+            TimedRequest { access: Arc::downgrade(&self.0.access), ino, tenant: OnceLock::new(), _stopwatch };
         request.context = Some(Context::begin(timed).enter());
         request.operation = operation;
         request
@@ -61,11 +61,11 @@ impl Dispatcher {
 
     /// Begins a request that the metrics leave out. A fail point can hold it by the name of its `handler`.
     #[cfg_attr(not(feature = "failpoints"), expect(unused_variables))]
-    pub(super) fn begin_untimed(&self, handler: &'static str) -> InHand<'_> {
+    pub(super) fn begin_untimed(&self, handler: &'static str) -> RequestGuard<'_> {
         self.0.workers.begin_request();
         #[cfg(feature = "failpoints")]
         crate::step::hold("request.begin", handler);
-        InHand { fs: &self.0, context: None, operation: Operation::Other }
+        RequestGuard { fs: &self.0, context: None, operation: Operation::Other }
     }
 
     /// INIT, which comes before the event loops run.
@@ -79,7 +79,7 @@ impl Dispatcher {
     }
 }
 
-impl Deref for InHand<'_> {
+impl Deref for RequestGuard<'_> {
     type Target = Arc<Fs>;
 
     fn deref(&self) -> &Arc<Fs> {
@@ -87,7 +87,7 @@ impl Deref for InHand<'_> {
     }
 }
 
-impl Drop for InHand<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
         self.context = None;

@@ -10,7 +10,7 @@ use crate::os::kernel;
 /// The capabilities that the mount asks for. `FUSE_ASYNC_DIO` is left out: with it, the kernel does not invalidate its page
 /// cache after an asynchronous direct write, so a concurrent reader would keep seeing old bytes. Older daemons could not
 /// take such a connection over either. `file_io/read_ahead.rs` makes large reads parallel without it.
-const WANTED: [InitFlags; 14] = [
+const WANTED_CAPABILITIES: [InitFlags; 14] = [
     InitFlags::FUSE_ATOMIC_O_TRUNC,
     InitFlags::FUSE_BIG_WRITES,
     InitFlags::FUSE_ASYNC_READ,
@@ -38,7 +38,7 @@ impl Fs {
         }
         // With `FUSE_POSIX_ACL`, the kernel checks permissions whatever the mount's options say.
         let unwanted = self.settings.only_root_sees_it().then_some(InitFlags::FUSE_POSIX_ACL);
-        for flag in WANTED.into_iter().filter(|flag| Some(*flag) != unwanted) {
+        for flag in WANTED_CAPABILITIES.into_iter().filter(|flag| Some(*flag) != unwanted) {
             if config.add_capabilities(flag).is_err() {
                 log::info!("this kernel does not offer {flag:?}");
             } else if flag == InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP {

@@ -47,7 +47,7 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 pub struct Mount {
     session: Session<Dispatcher>,
     fs: Arc<Fs>,
-    end: Arc<End>,
+    end: Arc<EndState>,
     mountpoint: PathBuf,
     answer: Option<Vec<u8>>,
     loops: usize,
@@ -57,17 +57,17 @@ pub struct Mount {
 /// Ends a mount from another thread.
 #[derive(Clone)]
 pub struct Stopper {
-    end: Arc<End>,
+    end: Arc<EndState>,
     mountpoint: PathBuf,
     number: u32,
-    hold: Option<ReleasePlan>,
+    release_plan: Option<ReleasePlan>,
 }
 
 #[derive(Default)]
-struct End {
-    told: AtomicBool,
+struct EndState {
+    is_told_to_stop: AtomicBool,
     /// Whether the connection has been handed over to another daemon.
-    left: AtomicBool,
+    is_handed_over: AtomicBool,
     /// The session's result, once it has ended.
     over: Mutex<Option<Result<()>>>,
     changed: Condvar,
@@ -76,7 +76,7 @@ struct End {
 impl Stopper {
     /// Detaches the mount, also with files open; `run` returns soon after. Readers keep what they have open.
     pub fn stop(&self) {
-        if !self.end.told.swap(true, Ordering::SeqCst) {
+        if !self.end.is_told_to_stop.swap(true, Ordering::SeqCst) {
             let at = self.mountpoint.display();
             match detach_as_any_user(&self.mountpoint, self.number) {
                 Ok(true) => {}
@@ -90,18 +90,18 @@ impl Stopper {
 
     /// Whether [`Stopper::leave`] has let go of the connection.
     pub(crate) fn has_left(&self) -> bool {
-        self.end.left.load(Ordering::SeqCst)
+        self.end.is_handed_over.load(Ordering::SeqCst)
     }
 
     /// Lets go of the connection for another daemon to take over. `run` returns soon after. If the hand-over fails, this
     /// daemon goes on serving.
     pub fn leave(&self) {
-        let Some(hold) = &self.hold else {
+        let Some(release_plan) = &self.release_plan else {
             return log::warn!("SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise");
         };
-        match hold.let_go(&self.mountpoint, self.number) {
+        match release_plan.let_go(&self.mountpoint, self.number) {
             Ok(()) => {
-                self.end.left.store(true, Ordering::SeqCst);
+                self.end.is_handed_over.store(true, Ordering::SeqCst);
                 self.end.changed.notify_all();
             }
             Err(e) => log::error!("the mount is not handed on: {e}"),
@@ -240,8 +240,8 @@ impl Mount {
         let config = options(&store, settings, loops, takeover.is_some());
         let acl = config.acl;
         let connection = takeover.as_ref().map(Takeover::connection);
-        let journal = takeover.as_ref().map(Takeover::known_file).transpose()?;
-        let notes = takeover.as_ref().map(Takeover::known_file).transpose()?;
+        let journal = takeover.as_ref().map(Takeover::journal_file).transpose()?;
+        let notes = takeover.as_ref().map(Takeover::journal_file).transpose()?;
         let was_served = takeover.as_ref().is_some_and(Takeover::was_served);
         // The journal's inode identifies the connection. Both live equally long, and the kernel reuses connection numbers.
         let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
@@ -382,12 +382,12 @@ impl Mount {
 
     /// Returns a handle that ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
-        let hold = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
+        let release_plan = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
         let end = Arc::clone(&self.end);
         let mountpoint = self.mountpoint.clone();
         let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
         let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
-        Ok(Stopper { end, mountpoint, number, hold: hold.transpose()? })
+        Ok(Stopper { end, mountpoint, number, release_plan: release_plan.transpose()? })
     }
 
     /// Serves until the mount is gone: unmounted by anyone, aborted, or stopped.
@@ -402,8 +402,8 @@ impl Mount {
         crate::sync::spawn("fencefs-session", serve)?;
         let mut over = end.over.lock();
         let mut deadline = None;
-        while over.is_none() && !end.left.load(Ordering::SeqCst) {
-            if end.told.load(Ordering::SeqCst) {
+        while over.is_none() && !end.is_handed_over.load(Ordering::SeqCst) {
+            if end.is_told_to_stop.load(Ordering::SeqCst) {
                 let until = *deadline.get_or_insert_with(|| Instant::now() + STOP_GRACE);
                 if end.changed.wait_until(&mut over, until).timed_out() {
                     log::info!(

@@ -151,14 +151,14 @@ impl NameResolver {
             _ => return Ok(seen),
         };
         let node = (!seen.is_absent()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
-        let hold = |id| self.hold_found(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
-        let held = node.map(hold).transpose()?.flatten();
-        self.tickets.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, held);
+        let keep_open = |id| self.keep_found_open(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
+        let kept_open = node.map(keep_open).transpose()?.flatten();
+        self.tickets.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, kept_open);
         Ok(seen)
     }
 
     /// Opens the value that a retry's lookup found, unless it is attached (a copy will replace it) or not verified yet.
-    fn hold_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
+    fn keep_found_open(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
         if let Some(open) = self.opens.node(node).filter(|_| self.tree.is_pending(node)) {
             let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
             let file = Arc::clone(open.file.ignoring_data());
@@ -250,7 +250,7 @@ impl NameResolver {
     }
 
     /// access(2) for root, who may do anything except execute a file that has no execute bit.
-    pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
+    pub(crate) fn check_root_access(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
         let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
         let attr = self.view.attr_of(id, who)?.attr;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {

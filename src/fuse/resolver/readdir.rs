@@ -54,7 +54,7 @@ impl Listing {
 }
 
 /// A reply that is being filled. An empty one ends the listing.
-struct Page {
+struct ListingPage {
     reply: Listing,
     /// The cookie after which this reply begins.
     at: u64,
@@ -64,7 +64,7 @@ struct Page {
     marker: Incarnation,
 }
 
-impl Page {
+impl ListingPage {
     /// Adds an entry. Returns `true`, without adding it, if the reply is full.
     fn add(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
         let offset = if cookie < FIRST_COOKIE { cookie } else { self.marker.mark(cookie) };
@@ -113,7 +113,7 @@ impl NameResolver {
 
     /// Fills and sends a reply. The last one completes the kernel's cache (`kernel_cache/listings.rs`).
     fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
-        let mut page = Page { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
+        let mut page = ListingPage { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
         let listed = self.list(who, ino, offset, &mut page);
         let Inode::Node(dir) = self.inodes.inode(ino) else { return page.reply.send(listed) };
         self.cache.continue_listing(dir, page.at, &page.entries);
@@ -127,7 +127,7 @@ impl NameResolver {
     }
 
     /// Adds a directory's entries after `offset` until the reply is full.
-    fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut Page) -> Result<()> {
+    fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut ListingPage) -> Result<()> {
         let (dir, above, early) = match self.inodes.inode(ino) {
             Inode::Node(id) => {
                 if offset == 0 {
@@ -177,8 +177,8 @@ impl NameResolver {
             let seen = match reply.reply {
                 Listing::Plain(_) => return reply.add(cookie, &shown, &bare, NO_CACHE),
                 // A failed disk causes misses only for a time. The kernel caches the listing, so keep the entry.
-                Listing::Plus(_) if self.disk.is_disk_failed() => self.unreadable(node, bare),
-                Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable(node, bare)),
+                Listing::Plus(_) if self.disk.is_disk_failed() => self.unreadable_entry(node, bare),
+                Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable_entry(node, bare)),
             };
             // Skip an entry that has vanished meanwhile.
             let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {
@@ -219,7 +219,7 @@ impl NameResolver {
 
     /// Attributes for an entry that exists but cannot be read. The kernel lists an entry with an impossible size, caches
     /// nothing, and sends FORGET (`parse_dirplusfile`). Inode number 0 would do that too, but older C libraries skip it.
-    fn unreadable(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
+    fn unreadable_entry(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
         self.lookups
             .with_lookup(node, || Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare })))
     }

@@ -44,20 +44,20 @@ pub(super) fn before(number: u32, steps: u32) -> u32 {
 
 /// The numbers from `oldest` upwards to `newest`, any of which may be registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Note {
+pub(super) struct BackingNote {
     pub(super) oldest: u32,
     pub(super) newest: u32,
 }
 
-impl Note {
+impl BackingNote {
     /// A value of `newest` which says that the range reaches up to the next daemon's first number.
     const OPEN: u32 = u32::MAX;
     /// The note that stands for all files of a daemon that kept no notes.
-    const UNKNOWN: Note = Note { oldest: 0, newest: Note::OPEN };
+    const UNKNOWN: BackingNote = BackingNote { oldest: 0, newest: BackingNote::OPEN };
 
     /// Decodes a slot's word. `None` for 0, which marks a free slot.
-    fn of(word: u64) -> Option<Note> {
-        (word != 0).then_some(Note { oldest: (word >> 32) as u32, newest: word as u32 })
+    fn of(word: u64) -> Option<BackingNote> {
+        (word != 0).then_some(BackingNote { oldest: (word >> 32) as u32, newest: word as u32 })
     }
 
     fn word(self) -> u64 {
@@ -69,13 +69,13 @@ impl Note {
     }
 
     /// Gives an open-ended note its end, for a daemon whose own numbers begin at `first`.
-    fn ended_before(self, first: u32) -> Note {
+    fn ended_before(self, first: u32) -> BackingNote {
         match self {
-            Note::UNKNOWN => {
-                Note { oldest: before(first, (first - 1).max(LEAST_TRIED)), newest: before(first, 1) }
+            BackingNote::UNKNOWN => {
+                BackingNote { oldest: before(first, (first - 1).max(LEAST_TRIED)), newest: before(first, 1) }
             }
-            Note { oldest, newest: Note::OPEN } if oldest == first => Note { oldest, newest: oldest },
-            Note { oldest, newest: Note::OPEN } => Note { oldest, newest: before(first, 1) },
+            BackingNote { oldest, newest: BackingNote::OPEN } if oldest == first => BackingNote { oldest, newest: oldest },
+            BackingNote { oldest, newest: BackingNote::OPEN } => BackingNote { oldest, newest: before(first, 1) },
             ended => ended,
         }
     }
@@ -83,9 +83,9 @@ impl Note {
 
 /// A note, and the index of its word in the shared mapping.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Slot {
+pub(super) struct NoteSlot {
     at: usize,
-    pub(super) note: Note,
+    pub(super) note: BackingNote,
 }
 
 /// The notes of one connection.
@@ -96,7 +96,7 @@ pub(super) struct Slot {
 pub(super) struct BackingNotes {
     shared: SharedWords,
     free: Mutex<Vec<usize>>,
-    inherited: Mutex<Vec<Slot>>,
+    inherited: Mutex<Vec<NoteSlot>>,
 }
 
 tables!(BackingNotes { free, inherited });
@@ -110,7 +110,7 @@ impl BackingNotes {
             journal::erase_before_text(file)
                 .map_err(|e| Error::os("cannot clear the list of passthrough files", e))?;
             if was_served {
-                words[FIRST_SLOT].store(Note::UNKNOWN.word(), SeqCst);
+                words[FIRST_SLOT].store(BackingNote::UNKNOWN.word(), SeqCst);
                 words[USED].store(1, SeqCst);
             }
             words[MARK].store(COMPLETE, SeqCst);
@@ -119,8 +119,8 @@ impl BackingNotes {
         let mut inherited = Vec::new();
         let used = words[USED].load(SeqCst) as usize;
         for (at, word) in words.iter().enumerate().skip(FIRST_SLOT).take(used) {
-            match Note::of(word.load(SeqCst)) {
-                Some(note) => inherited.push(Slot { at, note }),
+            match BackingNote::of(word.load(SeqCst)) {
+                Some(note) => inherited.push(NoteSlot { at, note }),
                 None => free.push(at),
             }
         }
@@ -137,41 +137,41 @@ impl BackingNotes {
     }
 
     /// Notes that a file is about to get a number. If no slot is left, the next daemon tries all numbers.
-    pub(super) fn begin(&self) -> Option<Slot> {
+    pub(super) fn begin(&self) -> Option<NoteSlot> {
         let reused = self.free.lock().pop();
         let at = reused.unwrap_or_else(|| FIRST_SLOT + self.word(USED).fetch_add(1, SeqCst) as usize);
         let Some(word) = self.shared.words().get(at) else {
             self.word(MARK).store(0, SeqCst);
             return None;
         };
-        let note = Note { oldest: self.last() % HIGHEST + 1, newest: Note::OPEN };
+        let note = BackingNote { oldest: self.last() % HIGHEST + 1, newest: BackingNote::OPEN };
         word.store(note.word(), SeqCst);
-        Some(Slot { at, note })
+        Some(NoteSlot { at, note })
     }
 
     /// Notes the number that the file has got.
-    pub(super) fn name(&self, slot: &mut Slot, number: u32) {
-        self.change(slot, Note { oldest: number, newest: number });
+    pub(super) fn name(&self, slot: &mut NoteSlot, number: u32) {
+        self.change(slot, BackingNote { oldest: number, newest: number });
         self.word(LAST).store(number.into(), SeqCst);
     }
 
     /// Frees a slot of [`BackingNotes::begin`], whose file is not registered any more.
-    pub(super) fn end(&self, slot: Slot) {
+    pub(super) fn end(&self, slot: NoteSlot) {
         self.erase(slot);
         self.free.lock().push(slot.at);
     }
 
-    pub(super) fn change(&self, slot: &mut Slot, note: Note) {
+    pub(super) fn change(&self, slot: &mut NoteSlot, note: BackingNote) {
         _ = self.word(slot.at).compare_exchange(slot.note.word(), note.word(), SeqCst, SeqCst);
         slot.note = note;
     }
 
-    pub(super) fn erase(&self, slot: Slot) {
+    pub(super) fn erase(&self, slot: NoteSlot) {
         _ = self.word(slot.at).compare_exchange(slot.note.word(), 0, SeqCst, SeqCst);
     }
 
     /// Takes the notes of earlier daemons, the shortest first. `first` is the first number of this daemon.
-    pub(super) fn take_inherited(&self, first: u32) -> Vec<Slot> {
+    pub(super) fn take_inherited(&self, first: u32) -> Vec<NoteSlot> {
         let mut slots = std::mem::take(&mut *self.inherited.lock());
         for slot in &mut slots {
             let ended = slot.note.ended_before(first);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 
 use fuser::BackingId;
 
-use super::backing_notes::{BackingNotes, Note, Slot, before, distance};
+use super::backing_notes::{BackingNotes, BackingNote, NoteSlot, before, distance};
 use crate::error::Result;
 use crate::fuse::passthrough;
 use crate::os::backing::Registrar;
@@ -38,7 +38,7 @@ tables!(Backings { notes });
 pub(in crate::fuse) struct Backing {
     /// `None` only during the drop.
     id: Option<BackingId>,
-    noted: Option<(Arc<Backings>, Slot)>,
+    noted: Option<(Arc<Backings>, NoteSlot)>,
 }
 
 impl Backing {
@@ -81,7 +81,7 @@ impl Backings {
     }
 
     /// Releases one of this daemon's files. After a failure its note stays for the next daemon.
-    fn release(&self, number: u32, slot: Slot) {
+    fn release(&self, number: u32, slot: NoteSlot) {
         match self.device.upgrade().map(|device| close_backing(device.as_fd(), number)) {
             Some(Ok(())) => self.notes.end(slot),
             Some(Err(e)) => log::debug!("cannot release a passthrough file: {e}"),
@@ -128,7 +128,7 @@ impl Backings {
 /// Calls `release` for the numbers of an inherited note, the newest first, until it returns `None`.
 fn release_note(
     notes: &BackingNotes,
-    mut slot: Slot,
+    mut slot: NoteSlot,
     first: u32,
     release: &mut impl FnMut(u32) -> Option<()>,
 ) -> Option<()> {
@@ -136,7 +136,7 @@ fn release_note(
     let is_exact = slot.note.count() == 1;
     let may_be_own = |number| distance(first, number) <= distance(first, notes.last()) + OWN_MARGIN;
     loop {
-        let Note { oldest, newest } = slot.note;
+        let BackingNote { oldest, newest } = slot.note;
         if is_exact || !may_be_own(newest) {
             release(newest)?;
         }
@@ -144,7 +144,7 @@ fn release_note(
             notes.erase(slot);
             return Some(());
         }
-        notes.change(&mut slot, Note { oldest, newest: before(newest, 1) });
+        notes.change(&mut slot, BackingNote { oldest, newest: before(newest, 1) });
     }
 }
 
@@ -158,7 +158,7 @@ mod tests {
         crate::os::memory_file("journal").unwrap()
     }
 
-    fn register(notes: &BackingNotes, number: u32) -> Slot {
+    fn register(notes: &BackingNotes, number: u32) -> NoteSlot {
         let mut slot = notes.begin().unwrap();
         notes.name(&mut slot, number);
         slot

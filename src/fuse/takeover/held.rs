@@ -13,22 +13,22 @@ use crate::sync::spawn;
 /// How often to look for callers that were killed. The kernel lets no signal end a request that a daemon has read.
 const SIGNAL_POLL: Duration = Duration::from_millis(100);
 
-struct Held {
+struct HeldRequest {
     tid: u32,
     fail: Box<dyn FnOnce(Errno) + Send>,
 }
 
 #[derive(Default)]
-struct State {
-    requests: Vec<Held>,
+struct HeldQueue {
+    requests: Vec<HeldRequest>,
     is_polled: bool,
 }
 
-tables!(State { requests });
+tables!(HeldQueue { requests });
 
 /// The requests that a stand-in keeps waiting.
 #[derive(Default)]
-pub(in crate::fuse) struct HeldRequests(Arc<Mutex<State>>);
+pub(in crate::fuse) struct HeldRequests(Arc<Mutex<HeldQueue>>);
 
 tables!(HeldRequests { 0 });
 
@@ -36,7 +36,7 @@ impl HeldRequests {
     /// Holds the request of a thread. `fail` answers it with an error.
     pub(in crate::fuse) fn hold(&self, tid: u32, fail: impl FnOnce(Errno) + Send + 'static) {
         let mut state = self.0.lock();
-        state.requests.push(Held { tid, fail: Box::new(fail) });
+        state.requests.push(HeldRequest { tid, fail: Box::new(fail) });
         if !state.is_polled {
             let shared = Arc::clone(&self.0);
             state.is_polled = spawn("fencefs-held", move || interrupt_stopped(&shared)).is_ok();
@@ -57,7 +57,7 @@ impl HeldRequests {
 }
 
 /// Ends the requests of callers that a signal has asked to stop, for as long as any request is held.
-fn interrupt_stopped(state: &Mutex<State>) {
+fn interrupt_stopped(state: &Mutex<HeldQueue>) {
     loop {
         std::thread::sleep(SIGNAL_POLL);
         let mut state = state.lock();

@@ -137,7 +137,7 @@ impl ConnectionInfo {
 
     /// Whether this answer to INIT is compatible with the answer that the kernel got from the first daemon.
     pub(in crate::fuse) fn permits(&self, answer: &[u8]) -> bool {
-        self.answer.as_ref().is_none_or(|first| agree(first, &binding_part(answer)))
+        self.answer.as_ref().is_none_or(|first| are_answers_compatible(first, &binding_part(answer)))
     }
 
     /// The connection's number in fusectl.
@@ -189,7 +189,7 @@ impl Takeover {
     }
 
     /// Duplicates the descriptor of the journal's file.
-    pub(in crate::fuse) fn known_file(&self) -> Result<File> {
+    pub(in crate::fuse) fn journal_file(&self) -> Result<File> {
         self.known
             .try_clone()
             .map_err(|e| Error::os("cannot duplicate the descriptor of the supervisor's list of inodes", e))
@@ -240,17 +240,17 @@ const HIGH_FLAGS: std::ops::Range<usize> = 48..52;
 /// The bytes of an answer to INIT that hold the stacking depth. The first daemon's depth stays, and suits later ones.
 const STACK_DEPTH: std::ops::Range<usize> = 52..56;
 /// Minor versions of the FUSE protocol that have the same messages, and differ only in features that a daemon must ask for.
-const ALIKE: std::ops::RangeInclusive<u32> = 40..=44;
+const COMPATIBLE_MINORS: std::ops::RangeInclusive<u32> = 40..=44;
 
 /// Whether a daemon that gives this `answer` to INIT can take over from a daemon that answered `first`.
-fn agree(first: &[u8], answer: &[u8]) -> bool {
+fn are_answers_compatible(first: &[u8], answer: &[u8]) -> bool {
     let split = |answer: &[u8]| {
         let mut rest = answer.to_vec();
         let minor = u32::from_ne_bytes(rest.get(MINOR)?.try_into().ok()?);
         for range in [MINOR, BACKGROUND_LIMITS, STACK_DEPTH] {
             rest.get_mut(range)?.fill(0);
         }
-        ALIKE.contains(&minor).then_some(rest)
+        COMPATIBLE_MINORS.contains(&minor).then_some(rest)
     };
     first == answer || split(first).is_some_and(|first| Some(first) == split(answer))
 }
@@ -267,11 +267,11 @@ mod tests {
             answer[79] = last;
             answer
         };
-        assert!(agree(&answer(40, 1), &answer(44, 1)) && agree(&answer(44, 1), &answer(40, 1)));
-        assert!(agree(&answer(50, 1), &answer(50, 1)));
-        assert!(!agree(&answer(40, 1), &answer(44, 2)), "other features");
-        assert!(!agree(&answer(39, 1), &answer(44, 1)) && !agree(&answer(44, 1), &answer(45, 1)));
-        assert!(!agree(&answer(40, 1), &answer(44, 1)[..79]) && !agree(&answer(40, 1), &[]));
+        assert!(are_answers_compatible(&answer(40, 1), &answer(44, 1)) && are_answers_compatible(&answer(44, 1), &answer(40, 1)));
+        assert!(are_answers_compatible(&answer(50, 1), &answer(50, 1)));
+        assert!(!are_answers_compatible(&answer(40, 1), &answer(44, 2)), "other features");
+        assert!(!are_answers_compatible(&answer(39, 1), &answer(44, 1)) && !are_answers_compatible(&answer(44, 1), &answer(45, 1)));
+        assert!(!are_answers_compatible(&answer(40, 1), &answer(44, 1)[..79]) && !are_answers_compatible(&answer(40, 1), &[]));
     }
 
     #[test]

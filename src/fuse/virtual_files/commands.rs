@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use fuser::FileHandle;
 
 use super::VirtualFiles;
-use super::streams::{Asker, Written};
+use super::streams::{Asker, WrittenText};
 use crate::control::batch::Batch;
 use crate::control::permission::{Requester, Restrictions};
 use crate::control::wait::RemovalWait;
@@ -36,7 +36,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(100);
 type Finish = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
 
 /// Command lines that are being run, and the open file that gets their replies.
-struct Running {
+struct RunningLines {
     batch: Batch,
     who: Caller,
     file: VirtualIno,
@@ -50,17 +50,17 @@ impl VirtualFiles {
         self: &Arc<Self>,
         file: VirtualIno,
         fh: FileHandle,
-        lines: Written,
+        lines: WrittenText,
         finish: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
         let lines_before = self.streams.count_lines(fh.0, &lines.text);
         // The kernel has accepted the write, so the mount is not read-only.
         let restrictions = Restrictions { is_confined: lines.is_confined, is_read_only: false };
         let batch = Batch::new(lines.text, lines_before, restrictions);
-        self.continue_lines(Running { batch, who: lines.who, file, fh, finish: Box::new(finish) });
+        self.continue_lines(RunningLines { batch, who: lines.who, file, fh, finish: Box::new(finish) });
     }
 
-    fn continue_lines(self: &Arc<Self>, mut running: Running) {
+    fn continue_lines(self: &Arc<Self>, mut running: RunningLines) {
         let facts = |asker: &Requester| self.facts(asker.tenant.as_ref());
         match running.batch.run(&self.removals, facts, self.asker(running.who, running.file)) {
             Ok(Some(wait)) => self.check_wait(running, Arc::new(wait)),
@@ -68,18 +68,18 @@ impl VirtualFiles {
         }
     }
 
-    fn finish_lines(self: &Arc<Self>, running: Running, done: Result<()>) {
+    fn finish_lines(self: &Arc<Self>, running: RunningLines, done: Result<()>) {
         let replies = running.batch.into_replies();
         let awaited = replies.removals.clone();
         self.streams.add(running.fh.0, Asker { uid: running.who.uid, file: running.file.number() }, replies);
         for generation in awaited {
-            self.tell_if_ended(generation);
+            self.report_if_ended(generation);
         }
         (running.finish)(self, done);
     }
 
     /// Ends a wait, or parks it until the next check.
-    fn check_wait(self: &Arc<Self>, mut running: Running, wait: Arc<RemovalWait>) {
+    fn check_wait(self: &Arc<Self>, mut running: RunningLines, wait: Arc<RemovalWait>) {
         if let Some(outcome) = wait.outcome().or_else(|| self.interruption(running.who, &wait)) {
             let files = Arc::clone(self);
             return self.workers.run(move || match running.batch.end_wait(&wait, outcome) {

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use fuser::{Errno, ReplyData};
 
 use super::VirtualFiles;
-use super::feed_readers::Reader;
+use super::feed_readers::FeedReader;
 use crate::control::feed::{Backlog, eviction_line, removal_line};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::permissions::guard;
@@ -82,7 +82,7 @@ impl VirtualFiles {
         if readers.is_empty() {
             self.start_feed()?;
         }
-        let reader = Reader { who, tenant, backlog: Backlog::default(), has_ended: false, polled: None };
+        let reader = FeedReader { who, tenant, backlog: Backlog::default(), has_ended: false, polled: None };
         readers.insert(handle, reader);
         Ok(handle)
     }
@@ -124,7 +124,7 @@ impl VirtualFiles {
     }
 
     /// Changes every reader that has not ended, and wakes those that have become ready.
-    fn update_readers(&self, change: impl Fn(&mut Reader)) {
+    fn update_readers(&self, change: impl Fn(&mut FeedReader)) {
         let mut wakes = false;
         let mut polled = Vec::new();
         for reader in self.streams.feed.0.lock().values_mut().filter(|reader| !reader.has_ended) {
@@ -137,7 +137,7 @@ impl VirtualFiles {
             }
         }
         if wakes {
-            self.streams.tell(polled);
+            self.streams.wake_readers(polled);
         }
     }
 

@@ -9,7 +9,7 @@ use crate::control::feed::Backlog;
 use crate::key::Tenant;
 use crate::os::access::Credentials;
 
-pub(super) struct Reader {
+pub(super) struct FeedReader {
     pub(super) who: Credentials,
     /// The tenant whose feed is read. `None` for the feed at the root, which covers all tenants.
     pub(crate) tenant: Option<Tenant>,
@@ -19,7 +19,7 @@ pub(super) struct Reader {
     pub(super) polled: Option<PollNotifier>,
 }
 
-impl Reader {
+impl FeedReader {
     pub(super) fn is_ready(&self) -> bool {
         self.has_ended || !self.backlog.is_empty()
     }
@@ -27,11 +27,11 @@ impl Reader {
 
 /// The open feeds, by handle.
 #[derive(Default)]
-pub(super) struct Readers(pub(super) Mutex<HashMap<u64, Reader>>);
+pub(super) struct FeedReaders(pub(super) Mutex<HashMap<u64, FeedReader>>);
 
-tables!(Readers { 0 });
+tables!(FeedReaders { 0 });
 
-impl Readers {
+impl FeedReaders {
     /// Takes the notifiers of all readers that wait in a poll.
     pub(super) fn take_polled(&self) -> Vec<PollNotifier> {
         self.0.lock().values_mut().filter_map(|reader| reader.polled.take()).collect()

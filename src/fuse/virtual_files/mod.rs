@@ -50,7 +50,7 @@ use crate::fuse::open_files::request::Position;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::gate::Gate;
-use crate::fuse::virtual_files::streams::{Asker, Streams, Written};
+use crate::fuse::virtual_files::streams::{Asker, Streams, WrittenText};
 use crate::key::Tenant;
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
@@ -186,7 +186,7 @@ impl VirtualFiles {
     }
 
     /// Whether this `.fencefs` has the file. Only a tenant's has `by-key`, and only the root's has `fleet`.
-    fn is_there(&self, v: VirtualIno) -> bool {
+    fn is_in_its_directory(&self, v: VirtualIno) -> bool {
         let of_tenant = matches!(self.access.tenant_of_scope(v), Ok(Some(_)));
         match v.what {
             VirtualFile::ByKey => of_tenant,
@@ -199,7 +199,7 @@ impl VirtualFiles {
         let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.above())];
         if dir.what == VirtualFile::Directory {
             let files = NAMES.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
-            rows.extend(files.filter(|(_, v)| self.is_there(*v)));
+            rows.extend(files.filter(|(_, v)| self.is_in_its_directory(*v)));
         }
         rows
     }
@@ -283,7 +283,7 @@ impl VirtualFiles {
             return self.streams.read_at(fh.0, offset, size, reply);
         }
         let who = who.with_host_ids();
-        self.once_ended(who, v, fh, move |files, ended| match ended {
+        self.run_unfinished_line_then(who, v, fh, move |files, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's control file shows only that tenant's status, which is empty if the tenant is gone.
@@ -307,7 +307,7 @@ impl VirtualFiles {
         if v.what == VirtualFile::Events {
             return reply.poll(self.streams.feed.poll(fh.0, notifier));
         }
-        self.once_ended(who.with_host_ids(), v, fh, move |files, _| {
+        self.run_unfinished_line_then(who.with_host_ids(), v, fh, move |files, _| {
             reply.poll(files.streams.poll(fh.0, events, notifier))
         });
     }
@@ -320,16 +320,16 @@ impl VirtualFiles {
         reply: ReplyEmpty,
     ) {
         let who = who.with_host_ids();
-        let Some(opener) = self.streams.opener_if_begun(fh.0, who) else { return reply.ok() };
+        let Some(opener) = self.streams.opener_of_unfinished_line(fh.0, who) else { return reply.ok() };
         if process::fate(who.tid) != process::ThreadExit::Ordinary {
             // The writer was killed in mid-line. Drop the line, since `tenant=a` may be the start of a longer name.
-            self.streams.take_begun(fh.0, who);
+            self.streams.take_unfinished_line(fh.0, who);
             return reply.ok();
         }
         if !process::same_process(who.tid, opener) {
             return reply.ok();
         }
-        self.once_ended(who, v, fh, move |_, ended| reply.answer(ended.inspect_err(log_late_failure)));
+        self.run_unfinished_line_then(who, v, fh, move |_, ended| reply.answer(ended.inspect_err(log_late_failure)));
     }
 
     /// RELEASE of a virtual file. The unfinished lines are run now, since no writer can complete them any more.
@@ -345,18 +345,18 @@ impl VirtualFiles {
     }
 
     /// Runs the caller's unfinished line as it stands, if there is one, and then calls `then` with the result.
-    fn once_ended(
+    fn run_unfinished_line_then(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
         fh: FileHandle,
         then: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
-        let Some(begun) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
+        let Some(begun) = self.streams.take_unfinished_line(fh.0, who) else { return then(self, Ok(())) };
         let files = Arc::clone(self);
         self.workers.run(move || {
             // Use the container that was found at the write, since it cannot be looked up during a close.
-            files.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
+            files.run_lines(v, fh, WrittenText { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
         });
     }
 
@@ -380,7 +380,7 @@ impl VirtualFiles {
             let who = who.identified();
             let length = data.len() as u32;
             let is_confined = files.is_confined(who, v);
-            let lines = files.streams.take_lines(fh.0, Written { who, is_confined, text: data });
+            let lines = files.streams.take_lines(fh.0, WrittenText { who, is_confined, text: data });
             if lines.text.is_empty() {
                 return reply.written(length);
             }

@@ -48,7 +48,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::VirtualFiles;
-use super::feed_readers::Readers;
+use super::feed_readers::FeedReaders;
 use super::twins::Twins;
 use crate::config::limits;
 use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
@@ -77,7 +77,7 @@ const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// Text that was written to a control file and has not run yet.
 #[derive(Debug, Clone)]
-pub(super) struct Written {
+pub(super) struct WrittenText {
     /// The caller that wrote the last part of the text.
     pub(super) who: Caller,
     /// Whether some of the text comes from a confined root, which has only the rights of the tenant's owner.
@@ -92,7 +92,7 @@ struct Stream {
     /// The number of its virtual inode.
     file: u64,
     /// The unfinished line of each user, which has no newline yet.
-    begun_lines: Vec<Written>,
+    unfinished_lines: Vec<WrittenText>,
     /// How many newlines were written so far.
     lines: usize,
     /// The unread text, and the removals whose result is still to be added to it.
@@ -110,18 +110,18 @@ impl Stream {
     }
 }
 
-struct Tables {
+struct StreamTables {
     next: u64,
     streams: HashMap<u64, Stream>,
     /// The replies to each asker's latest write.
     latest: LruCache<Asker, Replies>,
 }
 
-tables!(Tables { streams, latest });
+tables!(StreamTables { streams, latest });
 
 /// Open virtual files, and each user's latest replies.
 pub(super) struct Streams {
-    tables: Arc<Mutex<Tables>>,
+    tables: Arc<Mutex<StreamTables>>,
     /// Reads that wait for a line.
     pub(super) reads: Parked,
     /// Writes that wait for a removal.
@@ -130,7 +130,7 @@ pub(super) struct Streams {
     pub(super) questions: Pool,
     pub(super) twins: Mutex<Twins>,
     /// The readers of the event feed. They do not count as open files, so no hand-over waits for them.
-    pub(super) feed: Readers,
+    pub(super) feed: FeedReaders,
     incarnation: Incarnation,
 }
 
@@ -141,14 +141,14 @@ impl Streams {
         let reads = Parked::new("fencefs-line", 1, timer);
         let waits = Parked::new("fencefs-waits", 1, timer);
         let questions = Pool::on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
-        let tables = Tables { next: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
+        let tables = StreamTables { next: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
         Streams {
             tables: Arc::new(Mutex::new(tables)),
             reads,
             waits,
             questions,
             twins: Mutex::new(Twins::new(incarnation != Incarnation::default())),
-            feed: Readers::default(),
+            feed: FeedReaders::default(),
             incarnation,
         }
     }
@@ -159,7 +159,7 @@ impl Streams {
         // The next daemon does not know these handles, so it refuses the resent writes and runs no line twice.
         self.waits.abandon(wait);
         // Wake the feed's pollers. They then poll the next daemon, which answers their read with ESTALE.
-        self.tell(self.feed.take_polled());
+        self.wake_readers(self.feed.take_polled());
     }
 
     /// Ends the waiting reads and writes, once the mount is gone.
@@ -205,17 +205,17 @@ impl Streams {
     }
 
     /// Forgets an open file after its last close. Returns its unfinished lines, which have not run.
-    pub(super) fn close(&self, handle: u64) -> Vec<Written> {
+    pub(super) fn close(&self, handle: u64) -> Vec<WrittenText> {
         self.twins.lock().close(handle);
-        self.tables.lock().streams.remove(&handle).map(|s| s.begun_lines).unwrap_or_default()
+        self.tables.lock().streams.remove(&handle).map(|s| s.unfinished_lines).unwrap_or_default()
     }
 
     /// Appends a write to its user's unfinished line. Returns the lines that are now complete, and keeps the rest.
-    pub(super) fn take_lines(&self, handle: u64, mut written: Written) -> Written {
+    pub(super) fn take_lines(&self, handle: u64, mut written: WrittenText) -> WrittenText {
         let mut tables = self.tables.lock();
         let Some(stream) = tables.streams.get_mut(&handle) else { return written };
-        if let Some(at) = stream.begun_lines.iter().position(|begun| begun.who.uid == written.who.uid) {
-            let begun = stream.begun_lines.swap_remove(at);
+        if let Some(at) = stream.unfinished_lines.iter().position(|begun| begun.who.uid == written.who.uid) {
+            let begun = stream.unfinished_lines.swap_remove(at);
             written.text.splice(..0, begun.text);
             written.is_confined |= begun.is_confined;
         }
@@ -224,22 +224,22 @@ impl Streams {
         }
         let rest = written.text.split_off(whole_lines(&written.text));
         if !rest.is_empty() {
-            stream.begun_lines.push(Written { text: rest, ..written });
+            stream.unfinished_lines.push(WrittenText { text: rest, ..written });
         }
         written
     }
 
     /// Takes this user's unfinished line, to be run as it stands or dropped.
-    pub(super) fn take_begun(&self, handle: u64, who: Caller) -> Option<Written> {
+    pub(super) fn take_unfinished_line(&self, handle: u64, who: Caller) -> Option<WrittenText> {
         let mut tables = self.tables.lock();
-        let lines = &mut tables.streams.get_mut(&handle)?.begun_lines;
+        let lines = &mut tables.streams.get_mut(&handle)?.unfinished_lines;
         let at = lines.iter().position(|begun| begun.who.uid == who.uid)?;
         Some(lines.swap_remove(at))
     }
 
     /// The thread that opened a file in which this user has begun a line.
-    pub(super) fn opener_if_begun(&self, handle: u64, who: Caller) -> Option<u32> {
-        let has_begun = |stream: &&Stream| stream.begun_lines.iter().any(|begun| begun.who.uid == who.uid);
+    pub(super) fn opener_of_unfinished_line(&self, handle: u64, who: Caller) -> Option<u32> {
+        let has_begun = |stream: &&Stream| stream.unfinished_lines.iter().any(|begun| begun.who.uid == who.uid);
         self.tables.lock().streams.get(&handle).filter(has_begun).map(|stream| stream.opener)
     }
 
@@ -316,7 +316,7 @@ impl Streams {
             tables.latest.put(asker, replies);
         }
         drop(tables);
-        self.tell(polled);
+        self.wake_readers(polled);
     }
 
     /// Whether any stream or latest reply still waits for the result of this removal.
@@ -328,7 +328,7 @@ impl Streams {
     }
 
     /// Adds `line`, the result of an attempt at a removal, to all replies that wait for it.
-    fn add_end(&self, generation: Generation, line: &str) {
+    fn add_removal_result(&self, generation: Generation, line: &str) {
         let mut tables = self.tables.lock();
         for (_, latest) in &mut tables.latest {
             latest.end(generation, line);
@@ -337,11 +337,11 @@ impl Streams {
             tables.streams.values_mut().filter_map(|s| s.replies.end(generation, line).then_some(s));
         let polled: Vec<_> = reached.filter_map(|stream| stream.polled.take()).collect();
         drop(tables);
-        self.tell(polled);
+        self.wake_readers(polled);
     }
 
     /// Wakes the waiting reads and the `polled` notifiers, after a line was added.
-    pub(super) fn tell(&self, polled: impl IntoIterator<Item = PollNotifier>) {
+    pub(super) fn wake_readers(&self, polled: impl IntoIterator<Item = PollNotifier>) {
         self.reads.change();
         for notifier in polled {
             if let Err(e) = notifier.notify() {
@@ -367,22 +367,22 @@ impl Streams {
 impl VirtualFiles {
     /// Reports a removal's result to the streams that wait for it, if an attempt has ended already. The attempt may have
     /// ended before they began to wait.
-    pub(super) fn tell_if_ended(&self, generation: Generation) {
+    pub(super) fn report_if_ended(&self, generation: Generation) {
         let Ok(request) = self.removals.request(&RequestName::Generation(generation)) else { return };
         // This store's part is enough, although other hosts may still have to acknowledge the removal.
         if request.state == RequestState::Failed || self.removals.is_over_here(&request) {
-            self.tell_end(&request);
+            self.send_removal_result(&request);
         }
     }
 
     /// Sends the second reply to a removal. It lacks the member `quarantined` if that cannot be learnt.
-    fn tell_end(&self, request: &crate::ledger::Request) {
+    fn send_removal_result(&self, request: &crate::ledger::Request) {
         let mut done = self.removals.done_here(request);
         match crate::control::leftovers::of(&self.removals, request, None) {
             Ok(left) => done.extend(left),
             Err(e) => log::warn!("cannot tell what removal {} has left: {e}", request.generation),
         }
-        self.streams.add_end(request.generation, &end_line(request, done));
+        self.streams.add_removal_result(request.generation, &end_line(request, done));
     }
 }
 
@@ -405,7 +405,7 @@ fn report_outcome(files: &VirtualFiles, generation: Generation) {
         return;
     }
     match files.removals.request(&RequestName::Generation(generation)) {
-        Ok(request) => files.tell_end(&request),
+        Ok(request) => files.send_removal_result(&request),
         Err(e) => log::warn!("cannot look up the outcome of removal {generation}: {e}"),
     }
 }
@@ -431,13 +431,13 @@ mod tests {
         streams.add(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.awaits(Generation(1)));
-        streams.add_end(Generation(1), "end 1\n");
-        streams.add_end(Generation(1), "end 1 again\n");
+        streams.add_removal_result(Generation(1), "end 1\n");
+        streams.add_removal_result(Generation(1), "end 1 again\n");
         assert!(!streams.awaits(Generation(1)));
         let text = |handle| String::from_utf8(streams.tables.lock().streams[&handle].replies.text.clone());
         assert_eq!(text(one).unwrap(), "a\nend 1\nend 1\n");
         assert_eq!(text(other).unwrap(), "b\n");
-        streams.add_end(Generation(2), "end 2\n");
+        streams.add_removal_result(Generation(2), "end 2\n");
         assert_eq!(text(one).unwrap(), "a\nend 1\nend 1\nend 2\n");
         let latest = |uid| {
             String::from_utf8(streams.tables.lock().latest.peek(&asker(uid, 1)).unwrap().text.clone())
@@ -470,7 +470,7 @@ mod tests {
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
         streams.add(handle, asker(0, 1), waiting("", &[1]));
         assert_eq!(streams.poll(handle, both, None), PollEvents::POLLOUT);
-        streams.add_end(Generation(1), "end\n");
+        streams.add_removal_result(Generation(1), "end\n");
         assert_eq!(streams.poll(handle, both, None), both);
         assert_eq!(streams.poll(handle, PollEvents::POLLOUT, None), PollEvents::POLLOUT);
     }
