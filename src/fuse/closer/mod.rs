@@ -82,7 +82,7 @@ impl FileCloser {
         })
     }
 
-    /// FLUSH: one close(2) of a descriptor.
+    /// Serves FLUSH, which the kernel sends for each close(2) of a descriptor.
     pub(super) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
         if fh.0 & NO_FLUSH_BIT != 0 {
             return reply.ok();
@@ -93,7 +93,7 @@ impl FileCloser {
             Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
         };
         if let Err(e) = handle.admitted() {
-            // Its lock may be held through a publication that is about to fail as well.
+            // Discard on the pool, since a publication that is about to fail as well may hold the value's lock.
             let closer = Arc::clone(self);
             return self.workers.run_as(Work::Free, move || {
                 handle.writing.iter().for_each(|writing| closer.publisher.discard(writing));
@@ -149,8 +149,8 @@ impl FileCloser {
         self.scheduler.schedule(self, Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
     }
 
-    /// Why a staged value cannot be published as it is, if the closer has only inherited the descriptor. That
-    /// close decides nothing, but in `cat big > key` under dash it is the only one whose result is checked.
+    /// The error for a closer that has only inherited the descriptor, if the staged value cannot be published as it is.
+    /// Such a close publishes nothing, but in `cat big > key` under dash it is the only close whose result is checked.
     fn refusal_for_heir(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Option<Error> {
         let process = self.opens.processes.of(who);
         if writing.state(|w| w.is_opener(process) || w.is_deferred() || !w.is_staged_under_name()) {
@@ -163,7 +163,7 @@ impl FileCloser {
         self.writer.lack_of_room(&writing.home, writing.node, attr, self.records.child(at.dir, &at.name))
     }
 
-    /// FLUSH of a value that had `attr` when the request came.
+    /// Does the work of a FLUSH for a written value. `attr` has the file's attributes from when the request arrived.
     fn flush_write(
         self: &Arc<Self>,
         who: Caller,
@@ -186,11 +186,11 @@ impl FileCloser {
             return Ok(None);
         }
         writing.integrity.check_whole()?;
-        // What was written since the publication went in place, and a close makes it as durable.
+        // Writes since the publication changed the value in place. The close must make them durable too.
         if self.publisher.always_syncs() {
             self.attributes.sync_value(writing.node, writing.file.awaited(), false)?;
         }
-        // The sync that published it may not have waited for the kernel.
+        // If an fsync published the value, it may not have waited for the kernel to forget the old entry.
         Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
     }
 
@@ -211,7 +211,7 @@ impl FileCloser {
         Flush { process, opened_by, signal, program, content, has_failed_call }
     }
 
-    /// Whether a close may take long: then it happens beside the event loop. `attr` is that of the handle's file, if known.
+    /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.
     fn closes_slowly(&self, handle: &Handle, attr: Option<Attr>) -> bool {
         let attr = || attr.unwrap_or_else(|| os::stat(&**handle.file.awaited()).unwrap_or_default());
         let checksum = handle.writing.as_ref().and_then(|writing| writing.checksum.as_ref());
@@ -227,7 +227,7 @@ impl FileCloser {
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
 
-    /// RELEASE: the last close of an open file.
+    /// Serves RELEASE, which follows the last close of an open file.
     pub(super) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
         stall!("close.last");
         let closer = Arc::clone(self);

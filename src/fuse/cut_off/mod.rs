@@ -3,13 +3,13 @@
 //! It owns the aliases, and the route to the daemon's own mount.
 //! It may call the rooms `NodeView` and `LookupCounter`.
 //!
-//! With passthrough the kernel reads and writes without asking. The daemon has two means, and for both it must name the
-//! inode in a call on its own mount. It does so through an *alias*: a random name in `.fencefs` that exists for that call.
+//! With passthrough the kernel reads and writes without asking the daemon. Both ways to stop that need a system call on the
+//! inode, in the daemon's own mount. The call uses an *alias*: a random name in `.fencefs` that exists for that call.
 //!
 //! - **Refuse writes.** After an inode's attributes were set, its next write asks for `security.capability`, and removes
-//!   that attribute if there is one. The daemon says that there is, and fails the removal, which fails the write with the
+//!   that attribute if it exists. The daemon says that it exists, and fails the removal, which fails the write with the
 //!   value's errno. Reads go on. This stops no write through a map, and ends with the daemon.
-//! - **Revoke.** A look-up that gives the inode another generation makes the kernel take it for bad, for good: every read
+//! - **Revoke.** A look-up that gives the inode another generation makes the kernel mark it as bad for good: every read
 //!   and write fails with EIO. Only then is the file truncated. This also works on an inode of an earlier daemon.
 
 use std::collections::HashMap;
@@ -43,7 +43,7 @@ use crate::workers::pool::Pool;
 
 /// The attribute that the kernel asks for before a write.
 pub(super) const CAPABILITY: &str = "security.capability";
-/// How many inodes are cut off at once. Each waits for the write that is under way.
+/// How many inodes are cut off at once. Each needs a thread, which waits for the inode's current write.
 const AT_ONCE: usize = 16;
 /// The pause after an attempt that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ enum Means {
     Revoke,
 }
 
-/// The inode that an alias names, and what a call of the alias does to it.
+/// The inode that an alias names, and what the system call on the alias does to that inode.
 #[derive(Debug, Clone, Copy)]
 enum Target {
     Node(NodeId, Means),
@@ -62,7 +62,7 @@ enum Target {
     Earlier(INodeNo),
 }
 
-/// The aliases that exist, and the threads that call them.
+/// The aliases that exist, and the threads that make the system calls on them.
 struct Aliases {
     by_name: Mutex<HashMap<Box<[u8]>, Target>>,
     pool: Pool,
@@ -136,7 +136,7 @@ impl Descriptors for WeakMount {
     }
 }
 
-/// How the daemon reaches its own mount.
+/// The path of the mount's `.fencefs` and the mount's FUSE device, for a call on the daemon's own mount.
 struct Route {
     directory: PathBuf,
     device: Arc<OwnedFd>,
@@ -229,7 +229,7 @@ impl DescriptorRevoker {
                 rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
             }
             Target::Node(_, Means::Revoke) => rustix::fs::lstat(&path).map(drop),
-            // This asks for no attributes, which only the earlier daemon knew.
+            // An O_PATH open asks for no attributes, which only the earlier daemon knew.
             Target::Earlier(_) => {
                 rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
             }
@@ -240,7 +240,7 @@ impl DescriptorRevoker {
         called
     }
 
-    /// Makes a call on the path of the daemon's own `.fencefs`. Of the daemon's descriptors it can use only `kept`.
+    /// Runs `call` with the path of the daemon's own `.fencefs`. `kept` is the only descriptor that `call` can use.
     pub(super) fn call_own_mount(
         &self,
         kept: BorrowedFd<'_>,
@@ -276,8 +276,8 @@ impl DescriptorRevoker {
     }
 }
 
-/// Makes a call on the daemon's own mount, from a thread that holds none of its descriptors: a dying daemon must not wait
-/// for its own answer.
+/// Runs a system call on the daemon's own mount, in a thread that has none of the daemon's descriptors but `kept`.
+/// Otherwise a dying daemon would keep the FUSE device open while it waits for its own answer.
 fn apart(
     route: &Route,
     kept: Option<Number>,

@@ -48,14 +48,14 @@ use crate::store::space::growth::Allocation;
 
 const WHOLE: Range<u64> = 0..u64::MAX;
 
-/// The file that a handle reads, and where in it an attached value is.
+/// The file that a handle reads. `span` is the value's range in it, for an attached value that shares its file.
 struct Content {
     file: Arc<File>,
     span: Option<Span>,
 }
 
 impl Content {
-    /// Where a part of the value is in the file; never beyond the value.
+    /// Translates a range of the value into a range of the file, clipped to the value's end.
     fn span_of(&self, offset: u64, bytes: u64) -> Span {
         self.span.map_or(Span { offset, bytes }, |span| {
             let from = offset.min(span.bytes);
@@ -65,7 +65,7 @@ impl Content {
 }
 
 impl FileIo {
-    /// The content of a handle, for a use of `range`.
+    /// Returns what a handle reads, after any early-answered write that overlaps `range`.
     fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
         let own = handle.file.to_read(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
@@ -86,13 +86,13 @@ impl FileIo {
         let span = content.span_of(offset, size.into());
         let data = self.deliver(handle, os::read_range(&content.file, span.offset, span.bytes as usize)?)?;
         if let Some(mut tracked) = tracked {
-            // Once a replacement is published, others write it through its new inode, unseen here.
+            // Copy the pages now: once an overwrite is published, others can write it unseen through its new inode.
             let copy = handle.replaces().then_some(data.as_slice());
             self.opens.mapped.note_fill(&mut tracked, offset, size as usize, copy);
             let is_own =
                 |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
             for writing in self.view.writes_on(handle.open.node) {
-                // A second map finds these pages without a READ.
+                // Mark every write that could be mapped, since a later map finds these pages cached and sends no READ.
                 if is_own(&writing) || writing.state(|write| write.is_read_write) {
                     writing.step(Event::Mapped);
                 }
@@ -111,7 +111,7 @@ impl FileIo {
 
     /// The last step of every READ. It checks that the data may be given out, and counts it.
     pub(super) fn deliver<T: Deref<Target = [u8]>>(&self, handle: &Handle, data: T) -> Result<T> {
-        // Checked after the read: the watch marks a value before it truncates it.
+        // Checked after the read, since the write watch marks a value as discarded before it truncates the file.
         handle.check_whole()?;
         self.keeps_edit(handle)?;
         self.counters.get().read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
@@ -174,8 +174,8 @@ impl FileIo {
         Ok(data.len() as u32)
     }
 
-    /// Refuses what can never be published, or kept. A value that missed a write is not whole, whatever its writer does
-    /// next.
+    /// Refuses a write after which the value could never be published or kept. A refusal also fails a staged value for
+    /// good, since it then lacks data whatever its writer does next.
     fn room_to_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
         match (handle.edited(), &handle.writing) {
             (Some(id), _) => self.capacity.room_to_write_edited(id, file, at.saturating_add(bytes)),
@@ -188,7 +188,7 @@ impl FileIo {
         }
     }
 
-    /// A handle whose writes are kept: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its published value has outgrown the quota.
+    /// Returns a handle, or fails: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its edit outgrew the quota.
     pub(super) fn kept_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
         let handle = self.opens.require_handle(fh)?;
         handle.admitted().and_then(|()| self.keeps_edit(&handle)).map(|()| handle)
@@ -199,7 +199,7 @@ impl FileIo {
         handle.edited().map_or(Ok(()), |id| self.capacity.keeps_edit(id))
     }
 
-    /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
+    /// Serves FALLOCATE. Space beyond the quota is refused at once. It may wait for another FALLOCATE or for evictions.
     pub(crate) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
         let handle = self.kept_handle(fh)?;
         let file = handle.file_to_change()?;
@@ -227,7 +227,7 @@ impl FileIo {
         let Content { file, span } = self.content(&*self.opens.require_handle(fh)?, &WHOLE)?;
         match span {
             None => os::seek_hole(&*file, what, offset),
-            // All data, whatever the file around it.
+            // A value that is a range of a larger file counts as having no holes.
             Some(span) if offset < span.bytes => Ok(if what == os::Hole::Data { offset } else { span.bytes }),
             Some(_) => Err(outside()),
         }
@@ -247,7 +247,7 @@ impl FileIo {
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
         let copied = self.capacity.within_filesystem_quota(target.open.home.number, copy);
-        // After any other error programs go on with write(2).
+        // Only a disk error fails the value. After any other error, programs fall back to write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()
         {

@@ -23,7 +23,6 @@ use crate::store::space::Capacity;
 use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 
-/// Moves the data of open files.
 pub(super) struct FileIo {
     scheduler: Arc<RequestScheduler>,
     publisher: Arc<ValuePublisher>,

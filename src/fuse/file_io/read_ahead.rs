@@ -36,7 +36,7 @@ use crate::workers::pool::Work;
 /// The coarsest time stamps of a store's filesystem, which ext4 has with inodes of 128 bytes.
 const WHOLE_SECONDS: Duration = Duration::from_secs(1);
 
-/// A READ that parts can answer.
+/// A READ that can be answered from read-ahead parts.
 pub(super) struct PartRead {
     range: Range<u64>,
     parts: Vec<Arc<Part>>,
@@ -54,7 +54,7 @@ fn has_passed(stamp: Timespec, now: SystemTime) -> bool {
     now.duration_since(stamp.to_system_time()).is_ok_and(|age| age > precision)
 }
 
-/// Judges by one page well inside the value. The pages at its ends can be cached for a header or a partial block.
+/// Whether a value is not in the page cache, judged by one inner page. A header or a partial block may cache the ends.
 fn is_cold(open: &OpenInode) -> bool {
     let file = open.file.awaited();
     let whole = || os::stat(&**file).ok().map(|attr| Span { offset: 0, bytes: attr.size_bytes });
@@ -71,7 +71,7 @@ impl FileIo {
         handle.writing.is_none() && open.backing.is_none() && !is_written()
     }
 
-    /// Whether the pages for a handle come from the disk, and need not be remembered for a shared map.
+    /// Whether a handle's cache fills can be read with O_DIRECT: the value is cold, unwritten, and has no tracked pages.
     pub(super) fn fills_from_disk(&self, handle: &Handle) -> bool {
         let uses = &handle.open.uses;
         !handle.open.is_written()
@@ -80,7 +80,7 @@ impl FileIo {
             && uses.cached_pages.lock().is_none()
     }
 
-    /// Finds the parts for a request, and has the pool read those behind them.
+    /// Finds the parts for a request, and has the pool read the parts that follow them.
     pub(super) fn claim_parts(
         self: &Arc<Self>,
         handle: &Arc<Handle>,
@@ -109,12 +109,12 @@ impl FileIo {
         (!claim.needed.is_empty()).then_some(PartRead { range, parts: claim.needed })
     }
 
-    /// The state of a handle's value. Returns `None` if the value could change without a change of that state.
+    /// Samples the size and times of a handle's value. Returns `None` if the value could change without changing them.
     fn reader_of(&self, handle: &Handle, stream: Stream) -> Option<Reader> {
         let now = SystemTime::now();
         let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.view.content_attr(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
-        // An open with O_RDWR has just set the ctime, by flagging the record.
+        // An open with O_RDWR flags the record, which sets its ctime. So until the first edit, an old mtime is enough.
         let shows_next_write = has_passed(ctime, now) || !was_edited && has_passed(mtime, now);
         let reader = Reader { stream, tenant: handle.open.home.number, size_bytes, ctime, mtime, was_edited };
         // A writer that has set these times is either still open now, or has written all its data.
@@ -126,7 +126,7 @@ impl FileIo {
         Allowance { depth: self.workers.depth().buffers, has_neighbour }
     }
 
-    /// Notes a direct read from the start of a file. If that loads the file, the later ones of its batch are read ahead.
+    /// Notes an O_DIRECT read from a file's start. If the read loads the file, the later files of its batch are read ahead.
     pub(super) fn read_batch_ahead(
         self: &Arc<Self>,
         handle: &Handle,
@@ -145,7 +145,7 @@ impl FileIo {
             return;
         }
         let io = Arc::clone(self);
-        // The loop must not wait while the pool starts a thread for each part.
+        // One job does this, so that the event loop does not wait while the pool starts a thread for each part.
         self.workers.run_as(Work::Lookup, move || {
             while let Some(next) = io.opens.unread.next_after(member)
                 && io.read_member_ahead(next)
@@ -159,7 +159,7 @@ impl FileIo {
     fn read_member_ahead(self: &Arc<Self>, member: Member) -> bool {
         let Some(handle) = self.opens.handle(member.handle) else { return true };
         let reader = self.reader_of(&handle, Stream::Direct(member.handle));
-        // A longer value keeps the drive busy by itself.
+        // A longer value is skipped, since its own read-ahead keeps the drive busy.
         let Some(reader) = reader.filter(|reader| reader.size_bytes <= MOST_AHEAD as u64 * PART_BYTES) else {
             return true;
         };
@@ -192,7 +192,7 @@ impl FileIo {
         part.data.get_or_init(read).as_deref()
     }
 
-    /// The bytes of a request. If a part has failed, they are read alone, since the damage may lie beside them.
+    /// A request's bytes from its parts. If a part has failed, just those bytes are read, since they may be undamaged.
     pub(super) fn read_parts<'a>(&self, handle: &Handle, read: &'a PartRead) -> Result<Cow<'a, [u8]>> {
         let piece_of = |part: &'a Arc<Part>| {
             let Range { start, end } = overlap(&part.range, &read.range);

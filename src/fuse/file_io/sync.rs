@@ -12,7 +12,7 @@ use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::state::{Event, Write};
 
-/// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
+/// How long an FSYNC that has published waits for the kernel to forget the old entry. The close waits if that takes longer.
 const FORGET_WAIT: Duration = Duration::from_millis(50);
 
 impl FileIo {
@@ -57,7 +57,7 @@ impl FileIo {
         }
         drop(staged);
         let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
-        // An overwrite has no name yet: its publication syncs it.
+        // An overwrite is still staged here. Its later publication syncs it.
         if writing.integrity.is_published() {
             self.attributes.sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;
         }

@@ -30,11 +30,11 @@ use crate::workers::pool::Work;
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
 const INLINE_READ_BYTES: u32 = 64 << 10;
 
-/// The same for data that was read ahead, which takes one copy instead of two.
+/// The longest read that the event loop answers from read-ahead parts, which takes one copy instead of two.
 const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
 
-/// How long an event loop waits for the budget of a write's buffer. It then makes the write itself, without a copy.
-/// A write that may evict must not run there, so it gets a buffer beyond the budget.
+/// How long an event loop waits until the budget has room for a write's buffer. It then does the write itself, without a
+/// copy. A write that may evict must not run on the loop, so it gets a buffer beyond the budget.
 const BUDGET_WAIT: Duration = Duration::from_secs(1);
 
 impl FileIo {
@@ -64,7 +64,7 @@ impl FileIo {
                 (Stream::Cache(handle.open.node), handle.open.uses.fills.advance(&range, origin, now))
             }
         };
-        // For a reader that begins elsewhere, the store's filesystem reads ahead.
+        // A reader that does not begin at the value's start relies on the read-ahead of the store's filesystem.
         if flags.is_none() && (pattern == Pattern::Random || !self.fills_from_disk(&handle)) {
             return self.serve_buffered(handle, from.offset, size, true, reply);
         }
@@ -108,7 +108,6 @@ impl FileIo {
         self.workers.run_as(work, move || read(&io, &handle));
     }
 
-    /// WRITE.
     pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
         let needs_grant = || {
@@ -145,12 +144,11 @@ impl FileIo {
         }
     }
 
-    /// The value that is being written through a handle.
     fn pending_write_of(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
         self.opens.require_handle(fh).ok()?.writing.clone()
     }
 
-    /// Notes that a write was not made: its value is not whole.
+    /// Fails the handle's staged value with `e`, because a write could not be made. Returns `e`.
     fn miss_write(&self, fh: FileHandle, e: Error) -> Error {
         if let Some(writing) = self.pending_write_of(fh) {
             writing.integrity.fail(&e);
@@ -180,7 +178,7 @@ impl FileIo {
                     reply.answer(synced.map(|()| n))
                 });
             }
-            // An unnamed file has no FLUSH that would free its room.
+            // An O_TMPFILE file gets no FLUSH, which would free a failed value's space, so the space is freed here.
             Err(e) if may_evict && !self.disk.has_ample_room() => {
                 let writing = self.pending_write_of(request.fh);
                 if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {

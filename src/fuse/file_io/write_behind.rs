@@ -1,6 +1,6 @@
 //! Answers a long O_DIRECT write of a new value before the disk has it, so that the kernel copies the next meanwhile.
 //!
-//! A value has at most one such write. Whatever could notice it waits for it (`open_files/value_file.rs`).
+//! A value has at most one such write at a time. Any use that the write affects waits for it (`open_files/value_file.rs`).
 //!
 //! # Long direct writes (docs/reference/files.md)
 //!
@@ -26,14 +26,14 @@ impl FileIo {
         range: Range<u64>,
     ) -> Option<AnsweredWrite<'a>> {
         let length = (range.end - range.start) as usize;
-        // Only a request of the full length can have a successor from the same call.
+        // Only a request of the maximum length can be followed by another from the same system call.
         let is_full = length + rustix::param::page_size() > MAX_WRITE_BYTES as usize;
         if !is_full || !request.is_direct(length) || request.has(libc::O_DSYNC) {
             return None;
         }
         let sees_all_uses =
             !self.opens.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
-        // A lack of room is reported by the write that meets it.
+        // ENOSPC must be reported by the write that causes it, so no write is answered early when space may run out.
         let has_room = self.disk.has_ample_room() && !self.capacity.has_filesystem_quota();
         if !sees_all_uses || !has_room || self.workers.is_busy_changing() {
             return None;

@@ -38,8 +38,8 @@ impl RecordLender {
         Ok(batch.answer(&results))
     }
 
-    /// `FENCEFS_IOC_BORROW`. Lends the records in the order of their names, which is the order that the eviction policy learns. So it
-    /// stops at the first name that needs its path.
+    /// Serves `FENCEFS_IOC_BORROW`. Records are lent in the request's order, which the eviction policy learns. To keep that
+    /// order, lending stops at the first name that the client must open by its path.
     pub(crate) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
         let through = self.handles_for(who, ino)?;
@@ -81,7 +81,7 @@ impl RecordLender {
         }
     }
 
-    /// The directory of a request, if the caller may search it. The kernel has checked those above it.
+    /// A request's directory and the caller's credentials, if it may search there. The kernel has checked the parents.
     fn searched(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
         let dir = self.inodes.node(ino)?;
         let credentials = who.credentials();

@@ -38,7 +38,7 @@ const MOST_WAITING: usize = 16;
 /// descriptors once that count exceeds their limit on open files.
 const MOST_UNREAD: usize = 512;
 
-/// The state of lending.
+/// The channels of the mount, and the means to open records for lending.
 #[derive(Default)]
 pub(super) struct Channels {
     /// Opens records through the lending mount. It is set only if lending is on.
@@ -79,7 +79,7 @@ impl Channel {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// A client that only shuts its end down keeps its unread message, so that channel still counts.
+    /// Whether the client has closed the channel. After a mere shutdown it may still have an unread message, which counts.
     fn is_closed(&self) -> bool {
         let mut own = [PollFd::new(&self.socket, PollFlags::empty())];
         poll(&mut own, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
@@ -163,7 +163,7 @@ impl RecordLender {
         self.records.lending_handles(users).map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
-    /// Opens records for a caller in the directory `ino`, if it may borrow them.
+    /// The means to open records for lending, if the caller may borrow. A refusal is counted for the tenant of `ino`.
     pub(super) fn handles_for(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
@@ -208,7 +208,7 @@ impl RecordLender {
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;
         self.revoker.call_own_mount(listener.as_fd(), |directory| {
-            // Through a clone, the socket does not make the mountpoint busy.
+            // Bind through a clone of the mount, so that the socket does not make the mountpoint busy.
             let clone =
                 open_tree(CWD, directory, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
             let path = format!("/proc/thread-self/fd/{}/{number:016x}", clone.as_raw_fd());

@@ -3,7 +3,7 @@
 //! It may call the rooms `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `AccessControl` and
 //! `NodeView`.
 //!
-//! A client thus loads a prompt without a request for each key.
+//! A client can thus load all the values of a prompt without a FUSE request for each key.
 
 mod batches;
 mod channels;

@@ -39,7 +39,7 @@ pub(crate) enum NewEntry {
 }
 
 impl DirectoryEditor {
-    /// MKDIR, MKNOD or SYMLINK. The new entry is counted as referred to.
+    /// Serves MKDIR, MKNOD or SYMLINK. The answer counts as a lookup of the new entry.
     pub(crate) fn make(
         &self,
         who: Caller,
@@ -56,7 +56,7 @@ impl DirectoryEditor {
         }
         let owner = self.access.new_owner(who, at.dir, mode)?;
         let names = [&at];
-        // A batch of links does not hold the kernel's lock of the directory.
+        // The kernel's lock on the directory is not enough, since the ioctl that links a batch does not take it.
         let _name = self.writes.lock(&names, None);
         self.namespace.give_way(at.dir, &at.name)?;
         self.view.refuse_taken(&at)?;
@@ -98,9 +98,9 @@ impl DirectoryEditor {
         let names = [&at];
         let _name = self.lock_names(&names, None);
         let written = self.writes.at(at.dir, &*at.name);
-        // `by-key` has the mode of the tenant's directory, and the kernel has seen no other.
+        // The kernel has checked only the mode of `by-key`, which is the tenant directory's, and not the key's parent.
         let is_unchecked = by_key && !self.records.is_tenant_dir(self.tree.governing(at.dir));
-        // The key first, since nothing has happened yet when it is refused.
+        // Unlink the key before discarding the writes, so that a refusal leaves everything unchanged.
         if let Some(id) = self.records.child(at.dir, &at.name) {
             if is_unchecked {
                 self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
@@ -121,7 +121,7 @@ impl DirectoryEditor {
         Ok(())
     }
 
-    /// RMDIR. A caller that has listed the directory means all that is in it, as `rm -rf` does, so what was hidden from it is discarded.
+    /// Serves RMDIR. Staged values are discarded if the caller listed the directory without seeing them, as in `rm -rf`.
     pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
         let at = self.access.named_by_path(name)?;
         self.inodes.adopt_name(at.dir, &at.name);
@@ -143,9 +143,9 @@ impl DirectoryEditor {
         Ok(())
     }
 
-    /// Refuses to take away a directory in which a value is staged: its close must have somewhere to put it.
+    /// Fails with ENOTEMPTY if a value is staged in the directory, since its close needs the directory to publish it.
     pub(super) fn refuse_unfinished(&self, dir: Option<NodeId>) -> Result<()> {
-        // What was published is an entry, or was one, though its close may not have ended yet.
+        // A published value no longer counts as staged, even if its close has not ended yet.
         if dir.is_some_and(|dir| {
             self.writes.at(dir, None).iter().any(|writing| self.tree.is_pending(writing.node))
         }) {

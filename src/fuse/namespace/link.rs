@@ -35,7 +35,7 @@ impl DirectoryEditor {
                 _ => fuser::Errno::EPERM,
             });
         };
-        // No removal makes it wait under the directory's lock: one that has begun has cancelled the file.
+        // A link never waits for a removal under the directory's lock, since the removal has cancelled the file.
         let plan = Plan { on: RunOn::Pool, ..self.scheduler.plan_names(locked, &[&new]) };
         let run = move |editor: &Arc<Self>, _: &_| {
             editor.link_unnamed(who, &writing, &editor.access.named_by_path(&new)?)?;
@@ -73,10 +73,10 @@ impl DirectoryEditor {
     fn publish_as(&self, who: Caller, writing: &PendingWrite, to: &EntryName) -> Result<()> {
         let client = self.opens.processes.opener(who);
         self.writer.name(&mut writing.staged.lock(), to.dir, &to.name, client)?;
-        // The caller tells the kernel of the entry.
+        // The stale entry that `publish` returns is ignored, since the caller tells the kernel of the new entry.
         if let Err(e) = self.publisher.publish(writing, true) {
             self.writer.unname(&writing.staged.lock());
-            // Only the sync has failed, and the kernel takes the name for free.
+            // If the value is published, only its sync has failed, yet the kernel takes the name to be still free.
             let stale = writing.integrity.is_published().then(|| to.clone());
             self.cache.after_forgetting(stale, || ());
             return Err(e);

@@ -28,7 +28,7 @@ use crate::workers::pool::Work;
 struct Linking {
     who: Caller,
     process: Process,
-    /// The file whose descriptor was used.
+    /// The file on whose descriptor the ioctl was called.
     through: Arc<PendingWrite>,
     dir: NodeId,
     batch: LinkBatch,
@@ -61,7 +61,7 @@ impl DirectoryEditor {
             let mut errors = call.errors.lock();
             let links = &call.batch.links;
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
-            // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
+            // On EEXIST the kernel may not know of the other writer's link yet, and this caller will look for it next.
             let has_value = |name| {
                 editor.records.child(call.dir, name).is_some_and(|id| !editor.records.is_directory(id))
             };
@@ -89,7 +89,7 @@ impl DirectoryEditor {
         Ok(Linking { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
     }
 
-    /// Links the files that have no result yet. Fails where the request must be run again.
+    /// Links the files that have no result yet. Fails only if the request must run again, after a fence or a lost race.
     fn link_rest(self: &Arc<Self>, call: &Arc<Linking>) -> Result<()> {
         let done = call.errors.lock().len();
         let pace = Pace::new(BRIEF_CHANGE);
@@ -123,7 +123,7 @@ impl DirectoryEditor {
     fn prepare_link(&self, call: &Linking, link: &Link) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
         writing.await_write();
-        // A link that has begun needs no help.
+        // If the value is locked, its link has begun, and needs no preparation.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
         self.writer.prepare_to_link(&mut staged, call.dir, &link.name)
     }

@@ -67,8 +67,8 @@ struct Move<'a> {
 }
 
 impl DirectoryEditor {
-    /// RENAME. A value that the caller's process is still writing, or was handed, is published under its new name. Returns the entries
-    /// that the kernel must forget once it has moved them.
+    /// Serves RENAME. A staged value that the caller is writing or may read is published under its new name. Returns the
+    /// entries that the kernel must forget once it has moved them.
     pub(crate) fn rename(
         &self,
         who: Caller,
@@ -87,7 +87,7 @@ impl DirectoryEditor {
         };
         self.rename_entry(who, Move { from: &from.at, to: &to.at, how })?;
         self.cache.note_made(to.at.dir, &to.at.name);
-        // The kernel may move the entry of a replaced value. Nothing below `by-key` is cached, but what is moved there was.
+        // The kernel may move the stale entry of a replaced value. And no entry may stay cached in `by-key`.
         let is_stale = [&from, &to]
             .iter()
             .any(|named| named.by_key || self.cache.is_stale(named.at.dir, &named.at.name));
@@ -98,7 +98,7 @@ impl DirectoryEditor {
             .collect())
     }
 
-    /// Follows the answer to a RENAME. The kernel forgets the `moved` entries, and a `deferred` value gets its last close.
+    /// Runs after a RENAME is answered. The kernel forgets the `moved` entries, and a `deferred` value gets its last close.
     pub(crate) fn end_rename(&self, moved: Vec<Invalidation>, deferred: Option<&PendingWrite>) {
         moved.into_iter().for_each(|entry| self.cache.invalidate(entry));
         deferred.inspect(|writing| self.publisher.end_deferral(writing));
@@ -108,7 +108,7 @@ impl DirectoryEditor {
         let Move { from, to, how } = change;
         let names = [change.from, change.to];
         self.namespace.give_way(to.dir, &to.name)?;
-        // Also one that a removal has cancelled, whose writer is to get ESTALE.
+        // This includes writes that a removal has cancelled, so that their writer gets ESTALE.
         let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
         let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));
         if own.as_ref().is_some_and(|writing| !writing.state(Write::is_deferred)) {
@@ -182,20 +182,20 @@ impl DirectoryEditor {
     fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {
         let opener = self.opens.processes.opener(who);
         let renamed = self.namespace.rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
-        // A file that must be copied may only seem open: its last close does not hold close(2) up.
+        // A file that must be copied may only seem open, since RELEASE can arrive after close(2) returns. So try again.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }
 
     /// Publishes a value that its writer renames.
     fn rename_staged(&self, who: Caller, writing: &Arc<PendingWrite>, change: Move) -> Result<()> {
-        // Before anything is changed; while it is refused nothing has happened.
+        // Check the fence first, so that a refusal leaves everything unchanged.
         drop(writing.home.fence.commit(writing.home.epoch)?);
         if change.how == RenameHow::Exchange {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }
         self.retarget(writing, change.to)?;
         writing.staged.lock().note_renamed(self.opens.processes.opener(who));
-        // The kernel moves its entry by itself: nothing is stale.
+        // The kernel moves the entry itself, so the stale entry that `publish` returns is ignored.
         match self.publisher.publish(writing, true) {
             Ok(_) => {}
             Err(e) if !writing.is_staged() => return Err(e),

@@ -1,4 +1,4 @@
-//! Attributes as the kernel wants them.
+//! Builds the attributes that the kernel is given for a node, and decides how long it may cache them.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -22,28 +22,28 @@ use crate::os::{self, Attr};
 use crate::store::{NodeAttr, NodeId};
 
 impl NodeView {
-    /// The attributes of a node as the caller sees them, and how long they hold.
+    /// The attributes of a node as the caller sees them, and how long the kernel may cache them.
     pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<TimedAttr> {
         if let Some(open) = self.opens.node(id) {
             let Some(own) = self.overwrite_through(who, &open) else { return self.open_attr(&open) };
             if !own.state(|write| write.is_read_write) && self.content_attr(&open)?.size_bytes > 0 {
-                // The inode keeps the length of its own value for its readers: see `open_attr`.
+                // The kernel must not cache the overwrite's length, since readers need the old value's. See `open_attr`.
                 self.cache.forget_attributes(id);
             }
             return self.written_attr(id, &own);
         }
-        // The end of a removal may bring directories back. Asked first, since the fence may open at any moment.
+        // The end of a removal may bring directories back. Check this first, since the fence may open at any moment.
         let may_change = self.cache.is_being_removed(id);
         if let Some(attr) = self.tree.attr(id)? {
             let ttl = if may_change { NO_CACHE } else { self.cache_ttl(id) };
             return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl });
         }
         let lost = match (self.opens.node(id), self.retries.found(who, id)) {
-            // The kernel asks while a process works in it, and would answer ESTALE with no look-up of it.
+            // A removed directory may be a process's working directory. No lookup would follow an ESTALE for it.
             _ if self.records.is_directory(id) => {
                 return Err(Error::new(Kind::NotFound, "no such directory any more"));
             }
-            // It was opened just before it lost its key. Another value's length would cut or pad that reader's page cache.
+            // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
             (Some(open), _) => return self.open_attr(&open),
             (None, Some(held)) => NodeAttr { kind: held.kind, attr: os::stat(&*held.file)?, links: 1 },
             (None, None) => {
@@ -54,8 +54,8 @@ impl NodeView {
         Ok(TimedAttr::uncached(self.file_attr(id, &lost)))
     }
 
-    /// The new value that the caller writes through the inode of the old one, until its last close. While a path leads to the inode, only
-    /// a staged value counts.
+    /// The new value that the caller writes through the old value's inode, until its last close. While the inode still has
+    /// its key, only a staged value counts.
     fn overwrite_through(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
         self.writes.overwrites(open.node, Write::shares_inode).into_iter().rfind(|writing| {
             let process = self.opens.processes.of(who);
@@ -92,7 +92,7 @@ impl NodeView {
         self.written_length(id, writing)
     }
 
-    /// The same for a caller that needs only the length, and so waits for no write.
+    /// Like [`Self::written_attr`], for a caller that needs only the length, and so waits for no write.
     pub(crate) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
         let attr = self.value_attr(id, writing.file.measure()?, self.tree.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
@@ -102,7 +102,7 @@ impl NodeView {
     pub(crate) fn open_attr(&self, open: &OpenInode) -> Result<TimedAttr> {
         let attr = self.content_attr(open)?;
         if self.overwrite_of_empty(open.node, attr.size_bytes).is_some() {
-            // The kernel passes an answer on to its caller, but does not apply one that an invalidation has overtaken.
+            // After this invalidation the kernel still passes the answer to the caller, but does not apply it to the inode.
             self.cache.forget_attributes(open.node);
         }
         let is_overwritten =
@@ -120,7 +120,7 @@ impl NodeView {
         self.cache.is_listed_early(dir, || !self.writes.creating(dir, None).is_empty())
     }
 
-    /// How long the kernel may remember a node: never past the end of its time.
+    /// How long the kernel may cache a node, which is never past the node's expiry.
     fn cache_ttl(&self, id: NodeId) -> Duration {
         if self.is_stand_in || self.is_listed_early(id) || self.locked.expects_retry_in(&self.inodes, id) {
             return NO_CACHE;
@@ -145,7 +145,7 @@ impl NodeView {
         attr
     }
 
-    /// Attributes of what an open inode holds.
+    /// The attributes of the value in an open inode's file, with the length of its span if it has one.
     pub(crate) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
         let file = open.file.settled()?;
         let Some(span) = open.span else { return os::stat(&**file) };
@@ -153,14 +153,14 @@ impl NodeView {
             Some(moved) => os::stat(&**moved),
             None => {
                 let attr = os::stat(&**file)?;
-                // Of a file with others, what the value may take of it.
+                // The file holds other values too, so count at most the blocks that this value can occupy.
                 let blocks = attr.blocks.min(span.bytes.div_ceil(4096) * 8 + 8);
                 Ok(Attr { size_bytes: span.bytes, blocks, ..attr })
             }
         }
     }
 
-    /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
+    /// The record that an attached value was copied into since its open. Readers switch to it, so they see edits in place.
     pub(crate) fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
             && !self.records.is_attached(open.node)
@@ -175,7 +175,7 @@ impl NodeView {
     /// Invalidates the inode of a value that was changed through the inode that it has replaced.
     pub(crate) fn changed_behind(&self, writing: &PendingWrite) {
         self.cache.forget_attributes(writing.node);
-        // Nobody waits for the pages: the kernel holds the writer's inode lock, which an earlier invalidation may depend on.
+        // Do not wait for this invalidation: the kernel holds the writer's inode lock, which an earlier one may need.
         let ino = self.inodes.number(writing.node);
         self.cache.invalidate(Invalidation::Inode { ino });
     }
@@ -184,7 +184,7 @@ impl NodeView {
         self.lookups.with_lookup(writing.node, || self.written_attr(writing.node, writing))
     }
 
-    /// The attributes of a node whose number the kernel is about to get. It is counted as referred to.
+    /// The attributes of a node for an entry reply, which counts as a lookup of the node.
     pub(crate) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
         let found = self.lookups.with_lookup(id, || self.attr_of(id, who))?;
         if found.attr.kind == FileType::Directory {

@@ -1,4 +1,4 @@
-//! `NodeView` says what a node is for a caller: its attributes, and the file that stands for it.
+//! `NodeView` resolves a node for one caller: which file the caller means by it, and that file's attributes.
 //! It owns no state.
 //! It may call the room `LookupCounter`.
 
@@ -23,7 +23,7 @@ use crate::store::records::Records;
 use crate::store::reporting::Reporter;
 use crate::store::tree::KeyTree;
 
-/// Joins what the store, the open files and the staged writes know of a node.
+/// Combines what the store, the open files and the staged writes know about a node.
 pub(super) struct NodeView {
     is_stand_in: bool,
     lookups: Arc<LookupCounter>,

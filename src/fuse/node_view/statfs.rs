@@ -15,7 +15,7 @@ use crate::os::kernel::longest_fuse_name;
 use crate::store::status::SpaceReport;
 
 impl NodeView {
-    /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.
+    /// Serves STATFS with the quota's figures. The disk limits only the available space. The name limit is that of `ino`.
     pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
         let node = self.inodes.node(ino).unwrap_or(self.inodes.top());

@@ -14,7 +14,7 @@ use crate::fuse::writes::EntryName;
 use crate::fuse::writes::state::Write;
 use crate::store::NodeId;
 
-/// The attribute of a record that keeps its access ACL.
+/// The extended attribute in which a record stores its access ACL.
 pub(crate) const KEPT_ACCESS: &str = "user.fencefs.acl";
 /// Longest value of an attribute (Linux's own limit).
 pub(crate) const MAX_VALUE_BYTES: usize = 64 * 1024;
@@ -25,12 +25,12 @@ pub(crate) enum Subject {
     Staged(Arc<PendingWrite>),
     /// A file without a key that is open, or that the caller's lookup has just found.
     Unlinked(Arc<File>),
-    /// What the store has under the node.
+    /// The published value or directory that the store has for the node.
     Key,
 }
 
 impl Subject {
-    /// Its file, unless the store must be asked for that.
+    /// The subject's file, or `None` if the store must be asked for it.
     pub(crate) fn file(self) -> Option<Arc<File>> {
         match self {
             Subject::Staged(writing) => Some(Arc::clone(writing.file.ignoring_data())),
@@ -39,7 +39,7 @@ impl Subject {
         }
     }
 
-    /// Changes the attribute `name` of its file. Returns `None` if the store must be asked for that file.
+    /// Changes the attribute `name` of the subject's file. Returns `None` if the store must be asked for that file.
     ///
     /// A publication replaces the attributes that are not marked as the writer's own. So none may run between
     /// the change and the mark.
@@ -63,14 +63,14 @@ impl Subject {
 }
 
 impl NodeView {
-    /// Where a node stands, or stood when it lost its name.
+    /// A node's directory and name, or the last ones that it had.
     pub(crate) fn last_name(&self, id: NodeId) -> Option<EntryName> {
         self.records.last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
     /// The staged value that the caller means by an inode.
     pub(crate) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
-        // A close notes its publication late. By then the value has its key, and may be overwritten already.
+        // A write's state lags behind its publication. Meanwhile the value has its key, and may be overwritten already.
         let is_linked = |w: &PendingWrite| w.integrity.is_published() && !self.tree.is_pending(w.node);
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
         let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(is_own);
@@ -83,7 +83,7 @@ impl NodeView {
     pub(crate) fn subject(&self, who: Caller, id: NodeId) -> Subject {
         let unlinked = || match self.opens.node(id) {
             _ if self.tree.is_named(id) => None,
-            // An attached file is not this mount's to change, not even without its name.
+            // The mount must never change an attached file, even after it has lost its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.ignoring_data())),
             None => self.retries.found(who, id).map(|held| held.file),
         };
@@ -103,7 +103,7 @@ impl NodeView {
         }
     }
 
-    /// The node that stands for an inode's key, where that was overwritten.
+    /// The node that has overwritten `id`, unless the caller means a staged value by `id`. Otherwise `id` itself.
     pub(crate) fn key_of(&self, who: Caller, id: NodeId) -> NodeId {
         self.tree.overwritten_by(id).filter(|_| self.unpublished(who, id).is_none()).unwrap_or(id)
     }
@@ -120,7 +120,7 @@ impl NodeView {
         }
     }
 
-    /// The staged writes under a node's name; if it has lost that, under the name that its overwrites have.
+    /// The staged writes under a node's name. If the node has lost its name, those under the name of its overwrites.
     pub(crate) fn written_for(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
             () if id == self.inodes.top() || !self.writes.has_staged() => None,
@@ -137,14 +137,14 @@ impl NodeView {
         writes
     }
 
-    /// Whether a request failed since its inode, no directory, has lost its key.
+    /// Whether `e` means that the file `id` has lost its key or expired. Never true for a directory.
     pub(crate) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
         let is_lost = || !self.tree.is_named(id) || self.lifetimes.has_expired(id);
         matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.records.is_directory(id)
     }
 
-    /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
-    /// asked for first.
+    /// Fails with EEXIST if a key or a staged write has the name. The writes are checked first, since a publication links
+    /// the key before it ends the write.
     pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
         self.refuse_beside(&self.writes.at(at.dir, &*at.name), at)
     }

@@ -1,4 +1,4 @@
-//! Tells whether a tenant has the mount to itself.
+//! Tracks whether another tenant is using the mount, which limits how far a tenant reads ahead.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ struct Use {
     at: Instant,
 }
 
-/// The latest use of a file, and the latest one of another tenant.
+/// The latest use of any file, and the latest use by a different tenant than that one.
 #[derive(Default)]
 pub(in crate::fuse) struct Activity(Mutex<[Option<Use>; 2]>);
 

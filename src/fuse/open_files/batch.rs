@@ -18,7 +18,7 @@ pub(crate) struct Member {
     pub(crate) handle: u64,
 }
 
-/// A file leaves this table when it is read, read ahead or closed.
+/// The open O_DIRECT files that await their first read. A file leaves when it is read, read ahead or closed.
 #[derive(Default)]
 pub(crate) struct UnreadFiles(Mutex<BTreeSet<Member>>);
 

@@ -29,7 +29,7 @@ pub(crate) enum Source {
     WriteBack,
 }
 
-/// Names the tracked pages of one open inode, once it has any. Its lock orders the inode's writes and the reads that fill its cache.
+/// An open inode's id in [`MappedPages`], once it has pages there. The lock around it orders writes and cache fills.
 pub(super) type Tracked = Option<u64>;
 
 #[derive(PartialEq, Eq, Hash)]
@@ -78,7 +78,7 @@ impl MappedPages {
         }
     }
 
-    /// Records a WRITE that is about to happen; the bytes to write for it.
+    /// Records a WRITE that is about to happen, and returns the bytes to write for it.
     pub(crate) fn merge<'a>(
         &self,
         tracked: Tracked,
@@ -94,7 +94,7 @@ impl MappedPages {
                 (Source::Uncached, None) => Some(read_page(file, &page)?),
                 (Source::Uncached, copy) => copy,
                 (Source::WriteBack, Some(mut copy)) => {
-                    // A write-back begins with a whole page.
+                    // A write-back starts at a page boundary.
                     let start = (page.number * page_size() as u64).saturating_sub(offset) as usize;
                     let bytes =
                         merged.to_mut()[start..].iter_mut().zip(&mut copy).zip(read_page(file, &page)?);

@@ -1,5 +1,5 @@
 //! `OpenFileTable` owns what is open: inodes, handles, and the parts that were read ahead. The files that are being
-//! written, and those that are held for a retry, are here too. Nothing here calls a room.
+//! written, and those that are kept open for a retry, are here too. Nothing here calls a room.
 
 mod activity;
 pub(super) mod batch;

@@ -1,4 +1,4 @@
-//! A file that was opened, until the kernel has the answer.
+//! The result of an OPEN or a CREATE, until it is sent to the kernel.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use super::table::Handle;
 use crate::fuse::writes::state::Event;
 use crate::store::NodeId;
 
-/// A file that was opened, for the kernel.
 pub(crate) struct OpenedFile {
     pub(crate) attr: FileAttr,
     pub(crate) fh: FileHandle,
@@ -20,7 +19,7 @@ pub(crate) struct OpenedFile {
 }
 
 impl OpenedFile {
-    /// The inode that it is open on.
+    /// The node of the inode that the file is open on.
     pub(crate) fn node(&self) -> NodeId {
         self.handle.open.node
     }

@@ -14,25 +14,25 @@ use crate::os::direct::AlignedBuffer;
 use crate::store::NodeId;
 use crate::workers::shares::may_take;
 
-/// The kernel's longest READ.
+/// The length of a part, which is that of the kernel's longest READ.
 pub(crate) const PART_BYTES: u64 = 1 << 20;
-/// The parts of one reader.
+/// The most parts that one reader has at a time.
 pub(crate) const MOST_AHEAD: usize = 8;
-/// What a tenant reads ahead while another one is active. More would delay that one at the processors and the drive.
+/// A tenant's limit on read-ahead while another tenant is active. More would delay that tenant at the CPU and the drive.
 const BESIDE_NEIGHBOUR_BYTES: u64 = 8 * PART_BYTES;
-/// How long a part waits for a reader that has paused.
+/// How long a part is kept after its reader's last request.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(1);
 
-/// Whose requests a part serves.
+/// The sequence of READ requests that a part serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stream {
-    /// Those of a handle with O_DIRECT.
+    /// The requests of the O_DIRECT handle with this number.
     Direct(u64),
-    /// Those that fill an inode's cache, which can come through any of its handles.
+    /// The requests that fill an inode's page cache, which can come through any of its handles.
     Cache(NodeId),
 }
 
-/// A stream, and the state of its value. Parts of an earlier state match no request.
+/// A stream, with the size and times of its value. Parts that were read before these changed match no request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reader {
     pub(crate) stream: Stream,
@@ -43,7 +43,7 @@ pub(crate) struct Reader {
     pub(crate) was_edited: bool,
 }
 
-/// How much a tenant may have in parts.
+/// The limits on the parts that a tenant may have.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Allowance {
     /// The tenant gets its share of this many parts.
@@ -66,12 +66,12 @@ struct Entry {
     is_spent: bool,
 }
 
-/// What one request gets.
+/// The parts that one READ request needs, and those that it causes to be read ahead.
 #[derive(Default)]
 pub(crate) struct Claim {
     /// The parts that have the request's bytes, or none if there is no room for them.
     pub(crate) needed: Vec<Arc<Part>>,
-    /// New parts behind them, which other threads are to read.
+    /// New parts that follow the needed ones, and that other threads are to read.
     pub(crate) ahead: Vec<Arc<Part>>,
 }
 
@@ -103,14 +103,14 @@ impl Parts {
         let mut table = self.0.lock();
         for entry in table.0.iter_mut().filter(|entry| entry.reader == reader) {
             entry.last_request = now;
-            // The mount's cache may have had the end of an earlier part.
+            // Drop parts far behind the request. No READ may come for their ends, if the mount's page cache had those.
             entry.is_spent |= request.start > entry.part.range.end + 2 * PART_BYTES;
         }
         table.drop_unwanted(now);
         let mut claim = Claim::default();
         let mut next = request.start;
         while next < request.end {
-            // The request's own bytes are read in any case.
+            // The limit beside a neighbour does not apply to the request's own bytes, which must be read in any case.
             let own = Allowance { has_neighbour: false, ..allowed };
             let found = table.find(reader, next).or_else(|| table.add(reader, next, own, now));
             let Some(at) = found else { return Claim::default() };
@@ -166,7 +166,7 @@ impl Parts {
 }
 
 impl Table {
-    /// A part counts against the limits for as long as a thread or a request has it.
+    /// Drops spent and expired parts. A part stays, and counts against the limits, while a thread or a request uses it.
     fn drop_unwanted(&mut self, now: Instant) {
         let is_wanted = |entry: &Entry| !entry.is_spent && now < entry.last_request + KEPT_FOR;
         self.0.retain(|entry| is_wanted(entry) || Arc::strong_count(&entry.part) > 1);

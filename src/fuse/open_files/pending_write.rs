@@ -27,20 +27,20 @@ pub(crate) type Writes = WriteTable<PendingWrite>;
 pub(crate) struct PendingWrite {
     table: Arc<Writes>,
     processes: Arc<Processes>,
-    /// The value. Locked through a sync or a publication; the fields below stay usable meanwhile.
+    /// Locked throughout a sync or a publication. The fields below stay usable meanwhile.
     pub(crate) staged: Mutex<Staged>,
-    /// Whether it is still whole.
+    /// Tracks whether the value is still complete, or has lost data through an error.
     pub(crate) integrity: Arc<StagedState>,
     pub(crate) file: ValueFile,
-    /// The node that it becomes.
+    /// The node that the value has once it is published.
     pub(crate) node: NodeId,
-    /// The tenant and epoch that admitted it.
+    /// The tenant and the epoch in which the write began.
     pub(crate) home: Arc<TenantEpoch>,
-    /// A moment after its file was created.
+    /// A time just after the staged file was created.
     pub(crate) begun: Timespec,
     pub(crate) checksum: Option<Arc<StreamingChecksum>>,
     flushed_at: Mutex<Instant>,
-    /// The list of unfinished puts no longer counts its writer.
+    /// The writer has been counted out of the list of unfinished puts (`publisher/lost_parts.rs`).
     has_left_put: AtomicBool,
     /// Set once an opener may be writing without a descriptor, so that no FLUSH would report its death.
     opener_exit: OnceLock<Option<ExitWatch>>,
@@ -60,7 +60,7 @@ impl From<&Attr> for Content {
 }
 
 impl Writes {
-    /// Begins the write of a staged value.
+    /// Wraps a staged value in a [`PendingWrite`], and adds it to the table with its first `state`.
     pub(crate) fn begin(
         self: &Arc<Self>,
         staged: Staged,
@@ -88,12 +88,12 @@ impl Writes {
         writing
     }
 
-    /// The staged writes under a name, or in all of `dir`, that no removal has cancelled. Those of one name act as one file.
+    /// The staged writes under a name, or in all of `dir`, that no removal has cancelled. A name's writes act as one file.
     pub(crate) fn at<'a>(&self, dir: NodeId, name: impl Into<Option<&'a [u8]>>) -> Vec<Arc<PendingWrite>> {
         self.staged(dir, name.into()).into_iter().filter(|writing| writing.admitted().is_ok()).collect()
     }
 
-    /// Those of [`Writes::at`] that were begun as new keys.
+    /// The writes of [`Writes::at`] that create a new key rather than overwrite one.
     pub(crate) fn creating<'a>(
         &self,
         dir: NodeId,
@@ -102,7 +102,7 @@ impl Writes {
         self.at(dir, name).into_iter().filter(|writing| writing.is_created()).collect()
     }
 
-    /// The overwrite among those under a name that the caller's open continues.
+    /// Picks the overwrite among `writes` that the caller's open joins, preferring one that the same thread began.
     pub(crate) fn joinable(
         who: Caller,
         flags: Flags,
@@ -120,7 +120,7 @@ impl PendingWrite {
         self.table.read(self.node, read)
     }
 
-    /// Changes the state.
+    /// Applies an event to the write's state, and returns what the caller must do.
     pub(crate) fn step(&self, event: Event) -> Action {
         if matches!(event, Event::Flushed(_)) {
             *self.flushed_at.lock() = Instant::now();
@@ -128,27 +128,27 @@ impl PendingWrite {
         self.table.step(self.node, event)
     }
 
-    /// Where it will be published.
+    /// The name under which the value will be published.
     pub(crate) fn place(&self) -> EntryName {
         self.state(|write| write.name.clone())
     }
 
-    /// Whether it is neither published nor discarded.
+    /// Whether the value is neither published nor discarded.
     pub(crate) fn is_staged(&self) -> bool {
         self.state(Write::is_staged)
     }
 
-    /// Whether it was begun as a new key.
+    /// Whether the write was begun for a new key, and not as an overwrite.
     pub(crate) fn is_created(&self) -> bool {
         self.state(|write| write.inode.old().is_none())
     }
 
-    /// Returns `true` once, to the caller who then counts its writer out of the list of unfinished puts.
+    /// Returns `true` only the first time. That caller must count the writer out of the list of unfinished puts.
     pub(crate) fn leave_put(&self) -> bool {
         !self.has_left_put.swap(true, Ordering::Relaxed)
     }
 
-    /// Fails once a removal has cancelled it.
+    /// Fails once a removal has cancelled the write.
     pub(crate) fn admitted(&self) -> Result<()> {
         self.home.fence.admits(self.home.epoch)
     }
@@ -163,7 +163,7 @@ impl PendingWrite {
         self.file.awaited();
     }
 
-    /// The attributes of its file; zeros where they cannot be read.
+    /// The attributes of the value's file, or zeros if they cannot be read.
     pub(crate) fn attr(&self) -> Attr {
         os::stat(&**self.file.awaited()).unwrap_or_default()
     }
@@ -195,7 +195,7 @@ impl PendingWrite {
         let [with_data, when_empty] =
             self.state(|write| [false, true].map(|is_empty| rules::visibility(write, relation, is_empty)));
         let seen = if with_data != when_empty && self.is_empty() { when_empty } else { with_data };
-        // A second creator finds its own value through this one's inode.
+        // A second creator, whose own value shares this value's inode, must be able to find that inode by name.
         let is_own = |other: &Write| other.shares_inode() && other.is_staged() && other.thread == who.tid;
         let shares_inode = || self.table.overwrites(self.node, is_own).iter().any(|own| own.is_opener(who));
         if seen == Visibility::Hidden && shares_inode() { Visibility::NameOnly } else { seen }
@@ -211,9 +211,9 @@ impl PendingWrite {
         }
     }
 
-    /// Notes if the caller, from whom the file is hidden, is unlinking a pool. The kernel sends no UNLINK for a name that it does not find.
+    /// Notes if the caller is trying to unlink a pool file that is hidden from it. The kernel sends no UNLINK after a miss.
     pub(crate) fn check_unlink(&self, who: Caller) {
-        // A daemon that may not trace its callers must not keep a pool's successor from starting.
+        // A daemon that may not trace the caller assumes an unlink, so that the engine that replaces the pool can start.
         if self.state(rules::is_pool) && calling_thread::is_unlinking(who.tid) != Some(false) {
             self.step(Event::GivenUp);
         }
@@ -225,21 +225,21 @@ impl PendingWrite {
         openers.iter().filter_map(|opener| process::is_running(opener.pid)).max()
     }
 
-    /// Whether it is a journal whose openers are all exiting. Their locks may be released before their closes, and the next holder
-    /// looks for the journal.
+    /// Whether the file is a journal whose openers are all exiting. Their file locks may be released before their closes
+    /// arrive, and the next process that takes the lock looks for the journal.
     pub(crate) fn is_journal_of_exiting_openers(&self) -> bool {
         self.state(|write| write.intent == Intent::Journal && write.is_staged())
             && self.does_opener_run() == Some(false)
     }
 
-    /// Whether a last close that decides the value may be on its way.
+    /// Whether a last close that will publish or discard the value may be on its way.
     pub(crate) fn may_be_closing(&self) -> bool {
         self.state(|write| {
             write.is_deferred() || write.is_staged() && write.last_close != LastClose::NotInSight
         }) || self.is_journal_of_exiting_openers()
     }
 
-    /// Whether the last close is deciding the value.
+    /// Whether the last close is publishing or discarding the value right now.
     pub(crate) fn is_closing(&self) -> bool {
         self.state(|write| write.is_staged() && write.last_close == LastClose::Running)
     }
@@ -255,7 +255,7 @@ impl PendingWrite {
         self.opener_exit.get_or_init(|| ExitWatch::of(opener));
     }
 
-    /// Takes a handle away at its RELEASE. `attr` is that of the file while it is staged.
+    /// Counts a handle out at its RELEASE. `attr` has the file's attributes if the value is still staged.
     pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
@@ -263,12 +263,12 @@ impl PendingWrite {
         self.step(Event::Released(Release { opened_by, content, is_opener_killed, is_inode_in_use }))
     }
 
-    /// Takes away a handle that the kernel has never heard of.
+    /// Counts out a handle whose open was never answered to the kernel.
     pub(crate) fn undo_open(&self, opened_by: u32) -> Action {
         self.step(Event::Released(Release { opened_by, is_opener_killed: Some(false), ..Release::default() }))
     }
 
-    /// Applies a rule to the caller's open.
+    /// Evaluates `rule` for the caller's open. The file's length is read only if the result depends on it.
     pub(crate) fn decide(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
         let process = self.processes.of(who);
         let opens = [false, true].map(|is_empty| OpenFacts { flags, process, thread: who.tid, is_empty });
@@ -276,8 +276,8 @@ impl PendingWrite {
         if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
     }
 
-    /// Adds a handle if the open is another thread's O_TRUNC that shares the value; whether it did. Nothing is truncated: what the
-    /// other threads write from now on comes after this open.
+    /// Adds a handle and returns `true` if the open is another thread's O_TRUNC that shares the value. Nothing is
+    /// truncated: the value was empty, and what the other threads write from now on counts as written after this open.
     pub(crate) fn share(&self, who: Caller, flags: Flags) -> bool {
         self.decide(rules::shares, who, flags) && self.step(Event::SharedWith(who.tid)) != Action::Refuse
     }
@@ -288,7 +288,7 @@ impl PendingWrite {
             return Ok(());
         }
         if self.decide(rules::is_second_put, who, flags) {
-            // It was empty when the caller chose it.
+            // The value was empty when the caller chose to join it, but has data now.
             return Err(Error::raced());
         }
         if flags.truncates() {
@@ -308,7 +308,7 @@ impl PendingWrite {
         self.checksum.iter().for_each(|checksum| checksum.passed(offset, bytes));
     }
 
-    /// The file changes other than by a complete write, so its checksum must be read back.
+    /// Notes a change of the file other than a successful write. The checksum must then be computed by reading the file.
     pub(crate) fn invalidate_checksum(&self) {
         self.checksum.iter().for_each(|checksum| checksum.changed());
     }

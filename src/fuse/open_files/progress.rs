@@ -1,4 +1,4 @@
-//! Tells from a reader's requests whether it is loading a whole value.
+//! Detects from a reader's requests whether it is loading a whole value.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -18,7 +18,7 @@ const SHORT_READ_BYTES: u64 = PART_BYTES / 2;
 pub(crate) enum Pattern {
     /// The request does not continue a read from the value's start.
     Random,
-    /// It does, but the reader has asked for too little, or too slowly, to be worth reading ahead for.
+    /// The request continues such a read, but the reader has asked for too little, or too slowly, for read-ahead.
     InOrder,
     Load,
 }

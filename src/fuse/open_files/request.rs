@@ -29,7 +29,7 @@ impl WriteRequest {
         self.flags & flag == flag
     }
 
-    /// Whether any of `length` bytes bypass the page cache.
+    /// Whether a write of `length` bytes has O_DIRECT and covers a whole block, which then bypasses the page cache.
     pub(crate) fn is_direct(&self, length: usize) -> bool {
         self.has(libc::O_DIRECT) && !direct::whole_blocks(self.offset, length).is_empty()
     }

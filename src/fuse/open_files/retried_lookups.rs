@@ -1,8 +1,8 @@
-//! The tickets of threads whose request was answered with ESTALE (`writes::ticket`), and what is held for them.
+//! The tickets of threads whose request was answered with ESTALE (`writes::ticket`), and the files kept open for them.
 //!
-//! The kernel retries a call once, and a busy key is replaced faster than that. So the value that the second lookup finds is held open
-//! for the thread, and serves its request even if it has lost its key by then. The key had that value during the call, and the kernel
-//! has checked its permissions.
+//! The kernel retries a call once, and a busy key is replaced faster than that. So the value that the second lookup finds
+//! is kept open for the thread, and serves its request even if it has lost its key by then. The key had that value during
+//! the call, and the kernel has checked its permissions.
 //!
 //! An overwriter gets its own inode the same way: its second lookup, and no other, leads there.
 
@@ -42,14 +42,14 @@ pub(crate) struct Retry {
     pub(crate) held: Option<Held>,
 }
 
-/// The value that a second lookup has found.
+/// The value that a retry's lookup has found, which is kept open for the rest of the call.
 #[derive(Clone)]
 pub(crate) struct Held {
     pub(crate) node: NodeId,
     pub(crate) kind: RecordKind,
     pub(crate) file: Arc<File>,
     pub(crate) home: Arc<TenantEpoch>,
-    /// How the caller saw it, if it was staged.
+    /// If the value was staged at the lookup, how visible it was to the caller.
     pub(crate) staged: Option<Visibility>,
 }
 
@@ -64,20 +64,20 @@ impl Retries {
         self.threads.lock().get_mut(&who.tid).filter(|retry| Instant::now() < retry.until).and_then(read)
     }
 
-    /// What the caller's second lookup has found, if that is `id`.
+    /// The value that the lookup of the caller's retry has found, if that is `id`.
     pub(crate) fn held(&self, who: Caller, id: NodeId) -> Option<Held> {
         (who.arrival != Arrival::First)
             .then(|| self.with(who, |r| r.held.clone()))?
             .filter(|held| held.node == id)
     }
 
-    /// The held value, unless a removal has taken it or its record is invalid.
+    /// The value that is kept open for the caller's retry, unless a removal has taken it or its record is invalid.
     pub(crate) fn found(&self, who: Caller, id: NodeId) -> Option<Held> {
         let is_sound = |held: &Held| held.staged.is_some() || store::is_sound(&held.file);
         self.held(who, id).filter(|held| !held.is_removed() && is_sound(held))
     }
 
-    /// The write that was reserved for the caller, even if it was discarded since: the caller then opens a key that has been replaced.
+    /// The overwrite that is reserved for the caller's retry. If it was discarded since, the caller opens a replaced key.
     pub(crate) fn reserved(&self, who: Caller) -> Option<Arc<PendingWrite>> {
         self.with(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
     }
@@ -94,18 +94,16 @@ impl Retries {
         self.with(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))
     }
 
-    /// Whether no thread has a ticket.
     pub(crate) fn is_empty(&self) -> bool {
         self.threads.lock().is_empty()
     }
 
-    /// Drops what the second lookups have found.
     #[cfg(test)]
     pub(crate) fn forget_held(&self) {
         self.threads.lock().values_mut().for_each(|retry| retry.held = None);
     }
 
-    /// Gives a thread a ticket. Returns the open that was reserved for its earlier one.
+    /// Gives a thread a ticket. Returns the open that was reserved for its earlier ticket, which the caller must undo.
     pub(crate) fn insert(
         &self,
         tid: u32,
@@ -123,7 +121,7 @@ impl Retries {
         retry?.reserved
     }
 
-    /// Takes the tickets that end by `due`.
+    /// Removes and returns the tickets that expire by `due`.
     pub(crate) fn take_expired(&self, due: Instant) -> Vec<Retry> {
         self.threads.lock().extract_if(|_, retry| retry.until <= due).map(|(_, retry)| retry).collect()
     }

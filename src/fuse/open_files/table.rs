@@ -1,4 +1,4 @@
-//! What is open: one [`OpenInode`] an inode that the kernel has open, and one [`Handle`] an open file.
+//! The tables of open files: an [`OpenInode`] for each inode that the kernel has open, and a [`Handle`] for each open file.
 //!
 //! INVARIANT: all simultaneous opens of an inode carry the one backing id of its `OpenInode` (the kernel answers EIO
 //! otherwise); it lives until the last RELEASE.
@@ -35,26 +35,26 @@ use crate::store::survivors::Survivors;
 use crate::store::survivors::descriptors::OpenFile;
 use crate::sync::Mutex;
 
-/// An inode that is open.
+/// The state that all handles of one inode share.
 pub(crate) struct OpenInode {
     pub(crate) node: NodeId,
-    /// As long as it is open, its space is not free.
+    /// Tells the store that the node is open, so that its space does not count as free.
     pub(crate) _kept_open: OpenGuard,
-    /// The tenant and epoch that it was in when it was opened.
+    /// The tenant and the epoch that the node was in when it was opened.
     pub(crate) home: Arc<TenantEpoch>,
     /// What the kernel's inode is backed by: the record, or the staged value that created the inode.
     pub(crate) file: ValueFile,
-    /// Where in `file` the value is, where that is not all of it: then the kernel never reads it by itself.
+    /// The value's range in `file`, if the file holds more than this value. Such an inode never uses passthrough.
     pub(crate) span: Option<Span>,
-    /// The record that the value was copied into since.
+    /// The record in the store into which an attached value was copied after the inode was opened.
     pub(crate) moved: OnceLock<Arc<File>>,
     pub(crate) backing: Option<Backing>,
-    /// The value that created this inode, if it was created while open.
+    /// The write that created this inode, if the inode has been open ever since.
     pub(crate) writing: Option<Arc<PendingWrite>>,
     pub(crate) uses: Uses,
 }
 
-/// How an inode is open.
+/// The counts and flags of an open inode that change while it is open.
 #[derive(Default)]
 pub(crate) struct Uses {
     opens: AtomicU32,
@@ -64,17 +64,17 @@ pub(crate) struct Uses {
     pub(crate) edits: AtomicU32,
     /// The value has been changed in place since the inode was opened.
     pub(crate) was_edited: AtomicBool,
-    /// Its value was empty when it was opened, and is kept from eviction.
+    /// The inode's value was empty when it was opened, and is protected from eviction as a possible lock file.
     pub(crate) is_held: AtomicBool,
     pub(crate) cached_pages: Mutex<Tracked>,
     pub(crate) cut: Cut,
     /// Follows the requests that fill the inode's cache.
     pub(crate) fills: Progress,
-    /// Whether the record was missing from the page cache at the first of those.
+    /// Whether the record was missing from the store's page cache at the first request that filled the inode's cache.
     pub(crate) is_cold: OnceLock<bool>,
 }
 
-/// How far an inode's descriptors are cut off from a discarded value (`cut_off/`).
+/// The progress of cutting an inode's descriptors off from a discarded value (`cut_off/`).
 #[derive(Default)]
 pub(crate) struct Cut {
     /// The inode has had a handle that can read.
@@ -89,12 +89,12 @@ pub(crate) struct Cut {
 }
 
 impl OpenInode {
-    /// The value that created this inode, while it is neither published nor given up.
+    /// The write that created this inode, while its value is neither published nor discarded.
     pub(crate) fn staged_write(&self) -> Option<&Arc<PendingWrite>> {
         self.writing.as_ref().filter(|w| w.is_staged())
     }
 
-    /// Fails if a removal took it, or is about to.
+    /// Fails if a removal has taken the inode's value, or is about to.
     pub(crate) fn admitted(&self) -> Result<()> {
         self.home.fence.admits(self.home.epoch)
     }
@@ -104,12 +104,12 @@ impl OpenInode {
         if self.span.is_some() || os::stat(&**self.file.ignoring_data())?.ino == os::stat(record)?.ino {
             return Ok(());
         }
-        // Its last close may be on its way.
+        // Repeatable, because the old copy's last close may be on its way.
         Err(Error::new(Kind::Locked, "a rename has copied the value, and the old copy is still open")
             .repeatable())
     }
 
-    /// Notes that its value is about to change in place.
+    /// Notes that the inode's value is about to change in place.
     pub(crate) fn note_edit(&self) {
         self.uses.was_edited.store(true, Ordering::SeqCst);
     }
@@ -118,40 +118,39 @@ impl OpenInode {
         self.uses.readers.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether it has more than one open.
     pub(crate) fn has_other_opens(&self) -> bool {
         self.uses.opens.load(Ordering::Relaxed) > 1
     }
 
-    /// Whether its attributes may change without a request.
+    /// Whether a writer has the inode open, so that its attributes may change without a request.
     pub(crate) fn is_written(&self) -> bool {
         self.uses.edits.load(Ordering::Relaxed) > 0 || self.is_being_created()
     }
 
-    /// Whether the write that created it has not had its last close.
+    /// Whether the write that created the inode has yet to finish its last close.
     pub(crate) fn is_being_created(&self) -> bool {
         self.writing.as_ref().is_some_and(|w| w.state(|write| write.last_close != LastClose::Done))
     }
 }
 
-/// An open file.
+/// An open file, from its OPEN or CREATE to its RELEASE.
 pub(crate) struct Handle {
     pub(crate) open: Arc<OpenInode>,
     /// What this handle reads and writes.
     pub(crate) file: ValueFile,
-    /// The value that it writes.
+    /// The new value that this handle writes.
     pub(crate) writing: Option<Arc<PendingWrite>>,
-    /// The node that it edits in place.
+    /// The node that this handle edits in place.
     pub(crate) edits: Option<NodeId>,
     pub(crate) client: Client,
-    /// The thread that opened it.
+    /// The id of the thread that opened the file.
     pub(crate) opened_by: u32,
-    /// Follows its reads with O_DIRECT.
+    /// Follows the handle's O_DIRECT reads, to decide on read-ahead.
     pub(crate) progress: Progress,
 }
 
 impl Handle {
-    /// Whether it writes a new value through the inode of the old one.
+    /// Whether the handle writes a new value through the old value's inode.
     pub(crate) fn replaces(&self) -> bool {
         self.written_node() != self.open.node
     }
@@ -160,17 +159,17 @@ impl Handle {
         self.writing.is_none() && self.edits.is_none()
     }
 
-    /// The node whose value it writes, staged or published.
+    /// The node whose value the handle writes, staged or published.
     pub(crate) fn written_node(&self) -> NodeId {
         self.writing.as_ref().map_or(self.open.node, |writing| writing.node)
     }
 
-    /// The write whose file it reads or writes.
+    /// The handle's own write, or else the write that created its inode.
     pub(crate) fn write(&self) -> Option<&Arc<PendingWrite>> {
         self.writing.as_ref().or(self.open.writing.as_ref())
     }
 
-    /// Its file, for a change of the data.
+    /// Returns the handle's file for a change of its data, and notes an edit in place on the inode.
     pub(crate) fn file_to_change(&self) -> Result<&Arc<File>> {
         if self.edits.is_some() {
             self.open.note_edit();
@@ -178,12 +177,12 @@ impl Handle {
         self.file.settled()
     }
 
-    /// Its place in the batch of the thread that opened it, if it has this number.
+    /// The handle's entry in its opener's read-ahead batch. `number` is the handle's own number.
     pub(crate) fn in_batch(&self, number: u64) -> Member {
         Member { tenant: self.open.home.number, thread: self.opened_by, handle: number }
     }
 
-    /// Fails if its file is a staged value that may have lost data, or a discarded value that is being emptied.
+    /// Fails if the handle's file is a staged value that may have lost data, or a discarded value that is being emptied.
     pub(crate) fn check_whole(&self) -> Result<()> {
         let cut = &self.open.uses.cut;
         if let Some(state) =
@@ -194,7 +193,7 @@ impl Handle {
         self.write().map_or(Ok(()), |write| write.integrity.check_whole())
     }
 
-    /// The node whose published value it may change in place.
+    /// The node whose published value the handle may change in place.
     pub(crate) fn edited(&self) -> Option<NodeId> {
         let is_published = |w: &PendingWrite| !w.is_staged() && w.integrity.is_published();
         self.edits.or_else(|| self.writing.as_ref().filter(|w| is_published(w)).map(|w| w.node))
@@ -209,12 +208,12 @@ impl Handle {
         }
     }
 
-    /// Whether it would fail without this daemon.
+    /// Whether the handle would stop working without this daemon. Only a reader with passthrough would not.
     fn needs_daemon(&self) -> bool {
         !self.only_reads() || self.open.backing.is_none()
     }
 
-    /// Words for the log about a handle that needs the daemon.
+    /// Describes a handle that needs the daemon, for the log.
     fn describe(&self) -> String {
         let Some(writing) = &self.writing else {
             let how = if self.only_reads() { "the daemon reads for a program" } else { "is edited in place" };
@@ -245,7 +244,7 @@ tables!(Tables { nodes, handles, clients });
 /// Set in the number of a handle that was opened with FOPEN_NOFLUSH, which kernels before Linux 5.16 ignore. A later daemon sees it too.
 pub(crate) const NO_FLUSH_BIT: u64 = 1 << 55;
 
-/// The tables of everything open.
+/// The open inodes and handles of the mount, and their read-ahead state.
 #[derive(Default)]
 pub(crate) struct OpenFileTable {
     tables: Mutex<Tables>,
@@ -257,7 +256,7 @@ pub(crate) struct OpenFileTable {
     /// The kernel reads 1 MiB for a fault in a map (`read_window.rs`).
     pub(in crate::fuse) has_wide_window: AtomicBool,
     pub(in crate::fuse) activity: Activity,
-    /// New opens may be passed through.
+    /// Whether new opens may use passthrough.
     passthrough: AtomicBool,
 }
 
@@ -268,7 +267,7 @@ impl OpenFileTable {
         OpenFileTable { incarnation, ..OpenFileTable::default() }
     }
 
-    /// Refuses an open that has taken `file` from descriptors that are kept for closes, or for other clients.
+    /// Fails with EMFILE if opening `file` has taken a descriptor that must be left for closes or for other clients.
     pub(in crate::fuse) fn spare_descriptors(&self, who: Caller, file: &File) -> Result<()> {
         let client = self.client(who);
         let mut tables = self.tables.lock();
@@ -279,7 +278,6 @@ impl OpenFileTable {
         Client { process: self.processes.recent(who).pid, uid: self.processes.recent_user(who) }
     }
 
-    /// Whether the mount uses passthrough.
     pub(crate) fn is_passthrough(&self) -> bool {
         self.passthrough.load(Ordering::Relaxed)
     }
@@ -288,12 +286,12 @@ impl OpenFileTable {
         self.passthrough.store(is_used, Ordering::Relaxed);
     }
 
-    /// The handle that a request names.
+    /// Returns the handle that a request names, or the error to answer with.
     pub(crate) fn require_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
         self.handle(fh.0).ok_or_else(|| self.missing(fh.0))
     }
 
-    /// Why there is no handle of this number.
+    /// The error for an unknown handle number, which depends on whether an earlier daemon gave the number out.
     fn missing(&self, number: u64) -> Error {
         match self.incarnation.unmark(number) {
             Some(_) => Error::new(Kind::Io(libc::EBADF), "no such open file"),
@@ -301,12 +299,11 @@ impl OpenFileTable {
         }
     }
 
-    /// The open inode of a node.
     pub(crate) fn node(&self, id: NodeId) -> Option<Arc<OpenInode>> {
         self.tables.lock().nodes.get(&id).cloned()
     }
 
-    /// Counts one more open of a node: through the entry that is there, or else through `fresh`.
+    /// Counts one more open of a node, and returns its entry. If the node is not open yet, `fresh` becomes the entry.
     pub(crate) fn enter(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Option<Arc<OpenInode>> {
         let mut tables = self.tables.lock();
         let open = Arc::clone(tables.nodes.get(&id).or(fresh)?);
@@ -316,7 +313,7 @@ impl OpenFileTable {
         Some(open)
     }
 
-    /// One open fewer; the last one lets the backing file go. Whether it was the last.
+    /// Counts one open fewer, and returns whether it was the last. The last one removes the entry with its backing id.
     pub(crate) fn leave(&self, open: &OpenInode) -> bool {
         let mut tables = self.tables.lock();
         let was_last =
@@ -355,12 +352,11 @@ impl OpenFileTable {
         Some(handle)
     }
 
-    /// Every handle, by its number.
     pub(crate) fn handles(&self) -> HashMap<u64, Arc<Handle>> {
         self.tables.lock().handles.clone()
     }
 
-    /// Allocated bytes of what is open and has lost its name, of one tenant or of all: the disk has them back at the last close.
+    /// The allocated bytes of unlinked files that are still open, of one tenant or of all. Their last close frees them.
     pub(crate) fn unlinked_bytes(
         &self,
         survivors: &Survivors,
@@ -377,12 +373,11 @@ impl OpenFileTable {
         files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>() + records.lent_bytes(tenant)
     }
 
-    /// The nodes that are open.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
         self.tables.lock().nodes.keys().copied().collect()
     }
 
-    /// The files that the kernel reads and writes by itself.
+    /// The open files that use passthrough.
     pub(crate) fn with_passthrough(&self) -> Vec<OpenFile> {
         let described = |open: &Arc<OpenInode>| OpenFile {
             id: open.node,
@@ -399,12 +394,12 @@ impl OpenFileTable {
         served.map(|(number, handle)| (*number, handle.opened_by)).collect()
     }
 
-    /// What is open and needs the daemon, in words: for the log, when it is given up.
+    /// Describes each handle that needs the daemon, for the log when those handles are given up.
     pub(crate) fn needing_the_daemon(&self) -> Vec<String> {
         self.handles().values().filter(|handle| handle.needs_daemon()).map(|h| h.describe()).collect()
     }
 
-    /// Gives up everything that is still being written: the mount is going away.
+    /// Discards every value that is still being written, when the mount ends.
     pub(crate) fn discard_all(&self) {
         let handles = std::mem::take(&mut self.tables.lock().handles);
         let writes = handles.values().flat_map(|h| h.writing.iter().chain(&h.open.writing));

@@ -1,4 +1,4 @@
-//! The file of a value. It is given out only after the answered write that its user could notice (`file_io/write_behind.rs`).
+//! A value's file, whose users first wait for any early-answered write that affects them (`file_io/write_behind.rs`).
 
 use std::fs::File;
 use std::ops::Range;
@@ -19,7 +19,7 @@ pub(crate) struct ValueFile {
     behind: Option<Arc<Behind>>,
 }
 
-/// The one write of a value that is answered and not ended.
+/// Tracks the one write of a value that was answered to the kernel but has not reached the file yet.
 #[derive(Default)]
 struct Behind {
     change: Mutex<Option<Change>>,
@@ -53,12 +53,12 @@ impl ValueFile {
         ValueFile { file, behind: Some(Arc::default()) }
     }
 
-    /// Another descriptor of the same value.
+    /// Wraps another descriptor of the same value, which waits for the same writes.
     pub(crate) fn reopened(&self, file: Arc<File>) -> ValueFile {
         ValueFile { file, behind: self.behind.clone() }
     }
 
-    /// Begins a write that will be answered early. Returns `None` if the file has such a write, or can have none.
+    /// Begins a write that will be answered early. Returns `None` if one is under way already, or the file allows none.
     pub(crate) fn begin_answered_write(&self, written: Range<u64>) -> Option<AnsweredWrite<'_>> {
         let behind = self.behind.as_deref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
@@ -70,28 +70,28 @@ impl ValueFile {
         Some(AnsweredWrite(behind))
     }
 
-    /// Whether a write is answered and not ended.
+    /// Whether a write was answered but has not reached the file yet.
     pub(crate) fn is_behind(&self) -> bool {
         self.has_change(|_| true)
     }
 
-    /// The file, with all writes that were answered. On the event loop this waits too.
+    /// Returns the file once it has all answered writes. This blocks even on the event loop.
     pub(crate) fn awaited(&self) -> &Arc<File> {
         self.wait_while(|_| true);
         &self.file
     }
 
-    /// The same for a request that can be repeated beside the event loop.
+    /// Like [`Self::awaited`], but fails instead of blocking the event loop, so that the request is repeated on the pool.
     pub(crate) fn settled(&self) -> Result<&Arc<File>> {
         self.after(|_| true)
     }
 
-    /// The file, for a read of `range`.
+    /// Like [`Self::settled`], but waits only for a write that overlaps `range`.
     pub(crate) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
         self.after(|change| !overlap(change, range).is_empty())
     }
 
-    /// The file's attributes at once. Only their length includes the answered write.
+    /// Returns the file's attributes without waiting. Only the length takes an unfinished answered write into account.
     pub(crate) fn measure(&self) -> Result<Attr> {
         let written_end = self.behind.as_ref().and_then(|behind| Some(behind.change.lock().as_ref()?.end));
         let attr = os::stat(&*self.file)?;
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
     use crate::at_once::at_once;
 
-    /// The length beside a write of `written` to a file of 100 bytes, and which reads of `ranges` wait.
+    /// During a write of `written` to a file of 100 bytes: the file's length, and which reads of `ranges` must wait.
     fn waits<const N: usize>(written: Range<u64>, ranges: [Range<u64>; N]) -> (u64, [bool; N]) {
         let file = ValueFile::staged(Arc::new(tempfile::tempfile().unwrap()));
         file.awaited().set_len(100).unwrap();

@@ -1,4 +1,4 @@
-//! CREATE: a value that becomes a key's, and who shares it until then.
+//! Serves CREATE, which stages the value of a new key, or opens a value that the name already has.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::os::kernel::Feature;
 use crate::store::NodeId;
 
 impl FileOpener {
-    /// CREATE: a name that the kernel believes to be free.
+    /// Serves a CREATE, which the kernel sends for a name that it believes to be free.
     pub(crate) fn create(
         self: &Arc<Self>,
         locked: Locked,
@@ -41,8 +41,8 @@ impl FileOpener {
         self.scheduler.schedule_locked(self, locked, None, plan, OpenReply::Create(reply), run, send);
     }
 
-    /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the
-    /// name has changed hands, the create is repeated.
+    /// One attempt at a CREATE. It never asks for a fresh lookup, since the kernel holds the directory's lock, which an
+    /// invalidation may need. If the name has come to mean another node, the error makes the scheduler repeat the attempt.
     pub(super) fn create_in(
         self: &Arc<Self>,
         op: Opening,
@@ -146,7 +146,7 @@ impl FileOpener {
         Ok(opened)
     }
 
-    /// Opens a key for a CREATE, whose answer also counts as a lookup of the inode that it names.
+    /// Opens a published value for a CREATE, whose answer also counts as a lookup of the inode that it names.
     fn open_entry(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let opened = self.lookups.with_lookup(id, || self.open_node(op, id))?;
         if opened.node() != id {
@@ -155,7 +155,7 @@ impl FileOpener {
         Ok(opened)
     }
 
-    /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
+    /// After a create through `by-key`, invalidates the negative entry that the kernel may have cached for the key's path.
     fn entry_appeared(&self, named: &NamedEntry) {
         if named.by_key {
             self.cache.forget_name(named.at.dir, named.at.name.clone());

@@ -1,4 +1,4 @@
-//! The end of every open: the inode's backing file, the new handle, and how the kernel is to use it.
+//! The last steps of every open: register the inode's backing file, add the handle, and choose its FOPEN flags.
 //!
 //! # Memory that cannot be pinned (docs/reference/files.md)
 //!
@@ -47,7 +47,7 @@ use crate::store::{NodeId, Staged};
 pub(super) enum OpenReply {
     Open(ReplyOpen),
     Create(ReplyCreate),
-    /// An open without a kernel that asks.
+    /// For tests, which open files without a kernel.
     #[cfg(test)]
     Nobody,
 }
@@ -70,7 +70,7 @@ impl Answer<OpenedFile> for OpenReply {
     }
 }
 
-/// An OPEN or a CREATE.
+/// The caller, the flags and the reply of an OPEN or a CREATE.
 #[derive(Clone, Copy)]
 pub(super) struct Opening<'a> {
     pub(super) who: Caller,
@@ -84,12 +84,12 @@ impl Opening<'_> {
     }
 }
 
-/// What a new handle does.
+/// What a new handle may do with its value.
 pub(super) enum Access {
     Read,
-    /// It edits this file in place.
+    /// Edit this published file in place.
     Edit(Arc<File>),
-    /// It writes a value that has counted it already.
+    /// Write a staged value, whose count of handles already includes the new handle.
     Write(Arc<PendingWrite>),
 }
 
@@ -119,7 +119,7 @@ impl FileOpener {
         OpenInode { node, _kept_open, home, file, span, moved, backing, writing, uses }
     }
 
-    /// Counts one more open of an inode. The first has the kernel back it with `file`, if that `may_pass` through.
+    /// Counts one more open of an inode. The first open registers `file` for passthrough, if `may_pass` allows that.
     pub(super) fn enter(
         &self,
         op: Opening,
@@ -135,7 +135,7 @@ impl FileOpener {
         })
     }
 
-    /// Begins the write of a staged value.
+    /// Adds a newly staged value to the table of writes, with the caller as its opener.
     pub(super) fn begin_write(
         &self,
         op: Opening,
@@ -147,7 +147,7 @@ impl FileOpener {
         let opener = processes.of(op.who);
         let writing =
             self.writes.begin(staged, Write::new(name, inode, opener, op.who.tid, op.flags), processes);
-        // A look-up may come before the scanner's open.
+        // A scanner may look the name up before it opens the file, so every new file is marked once a scanner is known.
         if self.has_scanner.load(Ordering::Relaxed) {
             writing.step(Event::Scanned);
         }
@@ -157,7 +157,7 @@ impl FileOpener {
         writing
     }
 
-    /// Opens a new value on an inode of its own, which counts as looked up. A value with a checksum is written through the daemon.
+    /// Opens a staged value on a new inode, and counts a lookup of that inode. With checksums, it gets no passthrough.
     pub(super) fn open_new(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         let id = writing.node;
         let file = writing.file.awaited();
@@ -174,7 +174,7 @@ impl FileOpener {
     pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
         let attr = self.view.open_attr(&open)?.attr;
         let edits = matches!(access, Access::Edit(_));
-        // A staged value is no key that could be evicted.
+        // An empty value may be a lock file, so it is protected from eviction. A staged value cannot be evicted anyway.
         if attr.nlink > 0
             && attr.size == 0
             && !edits
@@ -188,7 +188,7 @@ impl FileOpener {
             self.publisher.note_put_edited(open.node, Put::reopened);
         }
         if edits || attr.nlink == 0 {
-            // The kernel does not see what is written through a map, and may know a replaced inode by its successor's length.
+            // The kernel's cached attributes may miss writes through a map, or have the length of the key's newer value.
             self.cache.forget_attributes(open.node);
         }
         Ok(self.add_handle(op, open, access, attr))
@@ -211,13 +211,13 @@ impl FileOpener {
         let progress = Progress::default();
         let handle =
             Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by, progress });
-        // Before `cache_flags`, so that a reader is either known to a cut-off or goes through the daemon.
+        // Set before `cache_flags` runs, so that either `cut_off/` knows of this reader or its reads go through the daemon.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
-        // No close publishes an unnamed file.
+        // An O_TMPFILE file needs no FLUSH, since no close publishes it.
         let is_unnamed = !self.publisher.always_syncs()
             && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
         let needs_flush = op.flags.writes() && !is_unnamed;
-        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
+        // Added before `cache_flags` runs, so that an overwrite waits for every reader that may use the page cache.
         let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
         self.opens.activity.note(handle.open.home.number, Instant::now());
         let reads_through_daemon = op.flags.reads() && handle.open.backing.is_none();
@@ -231,10 +231,10 @@ impl FileOpener {
         OpenedFile { attr, fh, flags, ttl: NO_CACHE, handle }
     }
 
-    /// Whether a handle bypasses passthrough and the page cache, or keeps what is cached.
+    /// Chooses whether a handle bypasses passthrough and the page cache, keeps the cached pages, or drops them.
     fn cache_flags(&self, handle: &Handle, flags: Flags, size_bytes: u64) -> FopenFlags {
         let open = &handle.open;
-        // The kernel's cache does not see what passes it by at other times.
+        // Cached pages may be stale if the file can also be changed by passthrough, or has lost its key.
         let is_passed_by =
             || self.opens.is_passthrough() && open.span.is_none() || !self.tree.is_named(open.node);
         match open.backing {
@@ -259,9 +259,9 @@ impl FileOpener {
         open.staged_write().is_some_and(|writing| any_length || !writing.integrity.is_left_to_kernel())
             // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
             || any_length && !flags.reads()
-            // A sync publishes, and is noted in the record.
+            // The daemon must see a write with O_DSYNC, since its sync publishes the value and is noted in the record.
             || flags.has(libc::O_DSYNC)
-            // Each write must be refused in time.
+            // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
             || self.capacity.needs_grant(open.node)
     }
 
@@ -271,9 +271,9 @@ impl FileOpener {
         // The kernel pins the memory of an uncached write, and fails with EFAULT where it cannot.
         let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
         let writes_cached = only_makes && !self.has_uncached_writes.load(Ordering::Relaxed);
-        // Its writer may still be on the inode that it has replaced.
+        // The value's writer may still be writing through the inode of the value that this one has replaced.
         let is_written = || open.is_written() || self.writes.is_open(open.node);
-        // An inode without a key may have been told the length of its successor.
+        // The kernel may have been told the length of the key's newer value for an inode that has lost its key.
         let may_mislead = || is_written() && !writes_cached || !self.tree.is_named(open.node);
         self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
     }

@@ -48,11 +48,11 @@ use crate::workers::Workers;
 
 /// Serves OPEN, CREATE and TMPFILE.
 pub(super) struct FileOpener {
-    /// Set if another daemon may take the connection over.
+    /// The passthrough backing ids that are in use. Set only if another daemon may take the connection over.
     backings: OnceLock<Arc<Backings>>,
-    /// `--direct-io native`.
+    /// Whether the mount has `--direct-io native`.
     has_native_direct_io: AtomicBool,
-    /// `--uncached-writes`.
+    /// Whether the mount has `--uncached-writes`.
     has_uncached_writes: AtomicBool,
     /// An on-access scanner has opened a file that was being written.
     has_scanner: AtomicBool,
@@ -155,17 +155,15 @@ impl FileOpener {
         })
     }
 
-    /// Sets `--direct-io`.
     pub(super) fn set_direct_io(&self, rules: DirectIo) {
         self.has_native_direct_io.store(rules == DirectIo::Native, Ordering::Relaxed);
     }
 
-    /// Sets `--uncached-writes`.
     pub(super) fn set_uncached_writes(&self, is_uncached: bool) {
         self.has_uncached_writes.store(is_uncached, Ordering::Relaxed);
     }
 
-    /// Has the backing ids noted from now on, so that the next daemon can close them.
+    /// Starts to record the passthrough backing ids in `backings`, so that the next daemon can close them.
     pub(super) fn set_backings(&self, backings: Backings) {
         self.backings.get_or_init(|| Arc::new(backings));
     }

@@ -1,7 +1,8 @@
-//! OPEN: which value a descriptor is opened on.
+//! Serves OPEN: decides which value the new descriptor reads or writes.
 //!
-//! An open through a descriptor that writes (`/dev/stdout`, `/dev/fd/N`) must write the same value, but looks like an open by name. So
-//! a caller that may have such a descriptor is retried, and has one if it returns without a lookup.
+//! An open through a descriptor that writes (`/dev/stdout`, `/dev/fd/N`) must write the same value, but looks like an open
+//! by name. So a caller that may have such a descriptor gets ESTALE. If the kernel's retry arrives without a LOOKUP, the
+//! open came through a descriptor.
 //!
 //! # Opening and reopening (docs/reference/files.md)
 //!
@@ -45,11 +46,11 @@ use crate::os;
 use crate::store::NodeId;
 use crate::workers::pool::Work;
 
-/// What a descriptor of an inode writes.
+/// What an existing descriptor of an inode writes, which a reopen through `/dev/fd/N` must write too.
 enum Written {
     /// A value that replaces the inode's own.
     Replacement(Arc<PendingWrite>),
-    /// The inode's own value, which is to be emptied.
+    /// The inode's own value, which the reopen's O_TRUNC empties in place.
     InPlace,
 }
 
@@ -58,7 +59,6 @@ fn miss<T>(why: &'static str) -> Result<T> {
 }
 
 impl FileOpener {
-    /// OPEN.
     pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
         let id = match self.inodes.inode(ino) {
             Inode::Node(id) => id,
@@ -90,7 +90,7 @@ impl FileOpener {
         );
     }
 
-    /// Opens what a lookup led to. A retry is the kernel's last, so a key that is gone by then is a miss.
+    /// Opens the node that a lookup has led to. The kernel retries only once, so a key that is gone at the retry is ENOENT.
     pub(super) fn open_looked_up(self: &Arc<Self>, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let only_reads = !op.flags.writes();
@@ -104,7 +104,7 @@ impl FileOpener {
         let writes_by_path = !only_reads && who.arrival != Arrival::ByDescriptor;
         match self.open_node(op, id) {
             Ok(opened) => self.truncate_for_reader(op, opened),
-            // A writer goes on to the key's next value, which can vanish too. That is no miss: the open may create the key.
+            // The key's next value can vanish too. A writer gets no ENOENT but tries again, since it may create the key.
             Err(e) if e.kind() == Kind::NotFound && writes_by_path && self.view.has_lost_key(id, &e) => {
                 Err(Error::raced())
             }
@@ -131,7 +131,7 @@ impl FileOpener {
         Ok(opened)
     }
 
-    /// Ends the caller's retry, or begins one. A file that is open on another inode than `id` is reserved for that retry.
+    /// Ends the caller's retry, or asks for one with ESTALE. A file opened on another inode than `id` awaits that retry.
     pub(super) fn conclude_open(
         self: &Arc<Self>,
         who: Caller,
@@ -165,7 +165,7 @@ impl FileOpener {
                 return self.join_shared(op, open, writing);
             }
             (_, Some(Written::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
-            // From its publication on it is a value like any other, though its close may not have ended yet.
+            // Only while the value is unpublished. Afterwards it opens like any other, even if its close is still running.
             (Some(open), ..) if self.tree.is_pending(id) && !has_own() => {
                 return self.open_staged(op, open);
             }
@@ -180,7 +180,7 @@ impl FileOpener {
                 (InodeUse::Shared { old }, Some(open)) if old == id => {
                     return self.join_shared(op, open, own);
                 }
-                // Another overwrite has replaced the inode that it shares.
+                // The caller's overwrite uses an inode whose value another overwrite has since replaced.
                 (InodeUse::Shared { .. }, _) if who.arrival == Arrival::First => {
                     return self.join_apart(op, own);
                 }
@@ -189,7 +189,7 @@ impl FileOpener {
                 {
                     return self.reserve_share(op, own);
                 }
-                // The second lookup leads to its inode.
+                // Ask for a retry, whose lookup leads to the overwrite's own inode.
                 (InodeUse::Own { .. }, _) if who.arrival == Arrival::First => return Err(Error::lost_key()),
                 _ => {}
             }
@@ -201,7 +201,7 @@ impl FileOpener {
         if may_reopen { Err(Error::lost_key()) } else { self.open_edited(op, id) }
     }
 
-    /// What a caller's descriptor of this inode writes, if it has one, and if an open by name would not write that.
+    /// What the caller may be writing through a descriptor of this inode, if an open by name would not write that.
     fn written_through(&self, op: Opening, open: &OpenInode) -> Option<Written> {
         if op.who.tid == 0 || !op.flags.writes() || op.is_create() || open.admitted().is_err() {
             return None;
@@ -211,7 +211,7 @@ impl FileOpener {
                 && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
         let shared = self.writes.overwrites(open.node, rules::is_reopened);
-        // A background job has lost its parent, and nothing but its descriptor tells whose heir it is.
+        // A background job whose parent has exited has no ancestry to check, so it is given the inode's only overwrite.
         let is_left = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(Write::is_open) && only.does_opener_run() != Some(true)
         };
@@ -225,7 +225,7 @@ impl FileOpener {
         (op.flags.truncates() && self.tree.is_named(open.node) && is_written()).then_some(Written::InPlace)
     }
 
-    /// One more open of a value that is written through the inode of the old one.
+    /// Adds a handle to an overwrite that is written through the old value's inode.
     fn join_shared(
         &self,
         op: Opening,
@@ -242,14 +242,14 @@ impl FileOpener {
         Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
     }
 
-    /// One more open of such a value, on an inode of its own.
+    /// Adds a handle to an overwrite that shares the old value's inode, but opens that handle on the new value's own inode.
     fn join_apart(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.join_overwrite(op, writing)?;
         self.open_new(op, writing).inspect_err(|_| _ = writing.undo_open(op.who.tid))
     }
 
-    /// Joins another thread's overwrite on its own inode, ahead of the retry that leads there. The kernel allows no second retry, in
-    /// case that value were written or published by then.
+    /// Joins another thread's overwrite on its own inode now, before the retry that leads there. By the time of the retry
+    /// that value may have data or be published, and the kernel allows no second retry.
     fn reserve_share(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.lookups.with_lookup(writing.node, || {
             let open = self.publisher.open_ref(writing.node, None)?;
@@ -268,7 +268,7 @@ impl FileOpener {
         {
             return Err(Error::raced());
         }
-        // It may be published by now, and is emptied all the same.
+        // The overwrite may be published by now. O_TRUNC must still empty it, so the truncation is done here.
         writing.join(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
             let emptied =
@@ -295,7 +295,7 @@ impl FileOpener {
         }
     }
 
-    /// One more open of an inode whose value is not published yet.
+    /// Adds a handle to an open inode whose value is not published yet.
     pub(super) fn join_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         open.admitted()?;
         let writing = open.writing.clone().ok_or_else(Error::raced)?;
@@ -323,7 +323,7 @@ impl FileOpener {
                 self.hits.count_read_bytes(id, opened.attr.size);
                 return Ok(opened);
             }
-            // After a last close, or an unlink in `by-key`, a path may still lead here.
+            // The inode has lost its key. After a last close, or an unlink in `by-key`, a cached path may still lead to it.
             open.admitted()?;
             let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
@@ -368,13 +368,13 @@ impl FileOpener {
             if op.flags.truncates() {
                 os::truncate(&*file, 0)?;
             }
-            // Its holes may be filled through a mapping, unseen.
+            // The file's holes can be filled through a map without the daemon seeing it, so their space is granted now.
             self.capacity.grant(id, &file, 0)?;
             set_id::drop_from(who, &file)?;
             self.opens.spare_descriptors(who, &file)?;
             let open = self.enter(op, id, &file, None, !self.reader.keeps_checksums())?;
             if open.backing.is_some() && self.reader.keeps_checksums() {
-                // The kernel lets the file be mapped, and does not say for how long: also after the last close.
+                // A passthrough map can change the file unseen, even after the last close, so it gets no checksum.
                 self.reader.note_unseen(id);
             }
             self.open_existing(op, open, Access::Edit(Arc::clone(&file)))

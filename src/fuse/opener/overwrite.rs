@@ -1,11 +1,11 @@
 //! OPEN with O_TRUNC of a key that exists: the new value goes to staging, and readers keep the old one until the close.
 //!
-//! The kernel takes an inode that is opened so for empty, and cuts its cache, its maps and copy_file_range(2) to that length. So a writer
-//! gets an inode of its own: its open is retried, and the second lookup leads there. All other lookups find the old value.
+//! The kernel treats an inode that is opened with O_TRUNC as empty, for its cache, its maps and copy_file_range(2). So the
+//! writer gets its own inode: its open gets ESTALE, and the retry's lookup leads there. Other lookups find the old value.
 //!
-//! But locks belong to the inode. The writer of what may be a lock file shares it, with a handle of `FOPEN_DIRECT_IO`, so that its writes
-//! come to the daemon. So does a writer that cannot be retried. At publication a new node takes the name, and the close is answered when
-//! the kernel has forgotten the old entry.
+//! But file locks belong to the inode. So the writer of a possible lock file shares the old inode, as does a writer that
+//! cannot be retried. Its handle has `FOPEN_DIRECT_IO`, so that its writes come to the daemon. At publication a new node
+//! takes the name, and the close is answered when the kernel has forgotten the old entry.
 //!
 //! # Overwrites (docs/reference/writing.md)
 //!
@@ -97,11 +97,11 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::{NodeId, Owner, Staged};
 
-/// How long an overwrite and the readers of the inode that it shares wait for each other. On a busy host they may be without a processor for long.
+/// The longest wait between an overwrite and the readers of a shared inode. A busy host may not schedule them for long.
 const READERS_WAIT: Duration = Duration::from_secs(1);
 const READERS_POLL: Duration = Duration::from_micros(200);
 
-/// An open value: its node, the file that holds it, and where.
+/// An open value. `span` is the value's range in `file`, if the file holds more than this value.
 pub(super) struct Value {
     node: NodeId,
     pub(super) file: Arc<File>,
@@ -116,13 +116,13 @@ impl Value {
 }
 
 impl FileOpener {
-    /// Opens the value of a node, unless that has lost its key.
+    /// Opens the value of a node. Returns `None` if the node has lost its key.
     pub(super) fn value(&self, node: NodeId) -> Result<Option<Value>> {
         let value = self.reader.open_without_hit(node, None)?;
         Ok(value.map(|value| Value { node, file: Arc::new(value.file), attr: value.attr, span: value.span }))
     }
 
-    /// The value that stands where an inode lost its key.
+    /// Opens the value that has replaced the node `id` under its key.
     pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<Value> {
         let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
         let next = self.value(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
@@ -133,7 +133,7 @@ impl FileOpener {
         Ok(next)
     }
 
-    /// O_TRUNC of an existing key. A caller that `may_reopen` a descriptor is retried in any case.
+    /// Serves O_TRUNC of an existing key. A caller that `may_reopen` one of its descriptors is always retried.
     pub(super) fn open_replacing(&self, op: Opening, id: NodeId, may_reopen: bool) -> Result<OpenedFile> {
         let old = match (self.value(id)?, self.retries.found(op.who, id)) {
             (Some(value), _) => value,
@@ -164,7 +164,7 @@ impl FileOpener {
             may_reopen,
         });
         match verdict {
-            // A reservation is open from now on, so that a hand-over of the mount waits for it.
+            // The new inode is opened before the retry arrives, so that a hand-over of the mount waits for it.
             OverwriteVerdict::OwnInode | OverwriteVerdict::RetryToOwnInode => {
                 let writing = self.begin_overwrite(op, &old, InodeUse::Own { old: old.node })?;
                 let opened = self.open_new(op, &writing)?;
@@ -226,7 +226,7 @@ impl FileOpener {
             .then_some(overwrites)
     }
 
-    /// Has the kernel look a reader's key up again once these overwrites have ended, or after [`READERS_WAIT`].
+    /// Answers a reader's OPEN with ESTALE, for a new lookup, once these overwrites have ended or after [`READERS_WAIT`].
     pub(super) fn retry_after(
         self: &Arc<Self>,
         overwrites: Vec<Arc<PendingWrite>>,
@@ -243,15 +243,15 @@ impl FileOpener {
         });
     }
 
-    /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
-    /// of which each writes its own.
+    /// Stages a separate value on the inode of a file that another writer is creating, for an open with O_TRUNC. The file
+    /// may be a lock (`exec 9>lock`), which needs one inode for all, or a value, of which each writer needs its own copy.
     pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
         let old = Value::of(made.node, made.file.ignoring_data())?;
         let _open = self.publisher.enter_again(made)?;
         if made.backing.is_none() {
             self.cache.note_replaced(made.node);
         }
-        // Once it is published it may have readers, whose cache the kernel would empty.
+        // Once the other value is published it may have readers, whose page cache the kernel would empty for this O_TRUNC.
         if self.tree.is_pending(made.node) {
             self.open_shared(op, old.node, &old)
         } else {
@@ -259,9 +259,9 @@ impl FileOpener {
         }
     }
 
-    /// Opens the inode of the old value for its replacement.
+    /// Begins an overwrite that is written through the old value's inode.
     fn open_shared(&self, op: Opening, id: NodeId, old: &Value) -> Result<OpenedFile> {
-        // A map would be of the backing file, which is the old value. Its writer's last close is about to give that up.
+        // A map would show the backing file, which holds the old value. Try again if a last close is releasing that file.
         let is_closing = |write: &Write| write.last_close == LastClose::Running;
         if self.opens.node(id).is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
         {
@@ -284,17 +284,17 @@ impl FileOpener {
         if let crowd @ [_, _, ..] = &self.view.writes_on(id)[..] {
             crowd.iter().for_each(|writing| _ = writing.step(Event::Crowded));
         }
-        // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
+        // The kernel is about to set the inode's length to 0. Without cached attributes, a stat meanwhile asks the daemon.
         self.cache.forget_attributes(id);
         Ok(self.add_handle(op, open, Access::Write(writing), self.view.value_attr(id, old.attr, true)))
     }
 
-    /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
+    /// The current name of a value's key. The key may have been overwritten and renamed since the value was found.
     fn place_of(&self, old: &Value) -> Result<EntryName> {
         self.view.last_name(self.tree.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
     }
 
-    /// A new value for a key, with the owner and the attributes of the old one.
+    /// Stages a new value for a key, with the owner and the attributes of the old value.
     pub(super) fn stage_replacement(&self, who: Caller, old: &Value, at: &EntryName) -> Result<Staged> {
         let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
         let mut staged = self.writer.stage(
@@ -319,22 +319,22 @@ impl FileOpener {
         Ok(writing)
     }
 
-    /// Makes a new value follow its key through renames and unlinks.
+    /// Lists an overwrite under its name, so that it follows its key through renames and unlinks.
     fn register(&self, op: Opening, old: &Value, writing: &PendingWrite) -> Result<()> {
         let at = writing.place();
         let names = [&at];
         stall!("overwrite.staged");
-        // A create holds the name already.
+        // A CREATE has locked the name already.
         let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
-        // The store moves a staged value with its name, also while that name is another file's.
+        // The store moves a staged value at any rename of its name, even if that name belongs to another file by then.
         let was_moved = self.view.last_name(writing.node).as_ref() != Some(&at);
-        // If it has missed a rename or followed a wrong one, it would replace another file.
+        // If the new value has missed a rename or followed a wrong one, it would replace another file.
         if self.place_of(old)? != at || was_moved || self.missed_share(op, old) {
             return Err(Error::raced());
         }
         self.writes.list(writing.node);
         drop(name);
-        // The kernel has checked the old value only, so a file that was renamed over it meanwhile may refuse the writer.
+        // The kernel has checked only the old value's permissions. Check those of any file renamed over it meanwhile.
         let mut checked = vec![Some(old.node), self.tree.overwritten_by(old.node)];
         while let Some(now) =
             self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))

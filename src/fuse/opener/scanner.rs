@@ -47,7 +47,7 @@ impl FileOpener {
         });
     }
 
-    /// A scanner gets the content of an inode that is open. For any other it gets a handle whose reads fail.
+    /// Gives a scanner the content of an inode that is already open. For any other inode, the handle's reads fail.
     fn open_for_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
         self.tickets.end_retry(who);
         let opened = self.publisher.open_ref(id, None).and_then(|open| {
@@ -61,7 +61,7 @@ impl FileOpener {
         });
         match (opened, reply) {
             (Err(_), OpenReply::Open(reply)) => {
-                // The table numbers its handles from 1.
+                // Handles are numbered from 1, so number 0 names no handle.
                 let unused = FileHandle(self.inodes.incarnation().mark(NO_FLUSH_BIT));
                 reply.opened(unused, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH);
             }

@@ -1,4 +1,4 @@
-//! Opens without a kernel, whose part is played.
+//! Tests of opens without a kernel. The tests send the requests that the kernel would send.
 
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -25,11 +25,11 @@ use crate::os::{self, RenameHow};
 use crate::store::{self, NodeId, Owner};
 use crate::sync::scheduled::{explore, find};
 
-// Opens beside replacements, in the orders that a scheduler chooses. The kernel's part is played: it looks a path up and opens what it
-// was led to, and does both once more where that was ESTALE.
+// Opens that race with replacements of the key, in the orders that a scheduler chooses. Like the kernel, the test looks a
+// path up and opens the inode, and does both once more after ESTALE.
 
 const OWNER: Owner = Owner { mode: 0o644, uid: 0, gid: 0 };
-/// No thread of the system has this number, so nothing is found out about it.
+/// No real thread has this id, so /proc tells the daemon nothing about the caller.
 const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 
 /// Replaces the key, as an overwrite does or as a temporary file and its rename do.
@@ -46,14 +46,13 @@ fn replace(fs: &TestFs, value: u32, renames: bool) {
     }
 }
 
-/// One OPEN.
 fn open_inode(fs: &Arc<TestFs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
     let who = fs.tickets.arrive(who, Call::Open(Flags(flags)), id);
     let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
     fs.opener.conclude_open(who, id, repeat(|| fs.opener.open_looked_up(op, id)))
 }
 
-/// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
+/// Does what the kernel does for open(2), with its one retry. `looked` runs between each lookup and its OPEN.
 fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile> {
     for _ in 0..2 {
         let found = repeat(|| fs.resolver.resolve_retry(READER, fs.inodes.top(), b"key"))?;
@@ -80,7 +79,7 @@ fn close(fs: &TestFs, opened: &OpenedFile) {
     fs.publisher.leave(&handle.open);
 }
 
-/// Opens a key that another program replaces: each open gets a value, and none that had gone before.
+/// Opens a key that another thread keeps replacing. Each open must succeed, with a value that was current during the call.
 fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
     replace(fs, 0, false);
     let newest = Arc::new(AtomicU32::new(0));
@@ -111,7 +110,7 @@ fn in_every_order_an_open_beside_replacements_is_served() {
     explore(200, move || open_beside_replacements(&fs, |_| ()));
 }
 
-/// Its reader has the page cache, which the kernel cuts or pads to the length that anybody is told.
+/// The inode's reader uses the page cache, which the kernel cuts or pads to the length in any reply about that inode.
 #[test]
 fn in_no_order_is_an_open_inode_told_its_successors_length() {
     let (_dir, fs) = quiet();
@@ -132,7 +131,7 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
     });
 }
 
-/// The open has spent its retry on a key that was unlinked, and finds it created again.
+/// The open has spent its retry on a key that was unlinked, and finds the key created again.
 #[test]
 fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     let (_dir, fs) = quiet();
@@ -150,7 +149,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     assert_eq!(overwrite(), None);
 }
 
-/// What the second look-up has led to is not kept.
+/// Plants a fault: the value that the retry's lookup has found is not kept open.
 #[test]
 fn an_open_that_is_overtaken_again_and_again_is_found() {
     let (_dir, fs) = quiet();
@@ -159,13 +158,13 @@ fn an_open_that_is_overtaken_again_and_again_is_found() {
     assert!(found.contains("sent away twice"), "{found}");
 }
 
-// The kernel's part is played: it opens a new inode for a process that has not looked its name up.
+// Like the kernel, these tests open a new inode for a process that has not looked its name up.
 
 fn key() -> RequestName {
     RequestName::new(fuser::INodeNo::ROOT, "key")
 }
 
-/// No threads of the system have these numbers, so nothing is found out about them.
+/// No real threads have these ids, so /proc tells the daemon nothing about the callers.
 const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
 const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 

@@ -46,13 +46,13 @@ use crate::store::ROOT;
 const ATTR_TTL: Duration = Duration::from_millis(50);
 
 impl FileOpener {
-    /// TMPFILE. The kernel holds no lock for it.
+    /// Serves TMPFILE, for which the kernel does not lock the directory.
     pub(crate) fn tmpfile(self: &Arc<Self>, locked: Locked, mode: NewMode, flags: Flags, reply: ReplyCreate) {
         let who = locked.who;
         let [dir, _] = locked.dirs;
         let reply = OpenReply::Create(reply);
         if !matches!(self.inodes.inode(dir), Inode::Node(id) if id != ROOT) {
-            // Programs fall back to a named file on this errno, and `by-key` takes one.
+            // On EOPNOTSUPP programs fall back to a named file, which `by-key` accepts.
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
         let run = move |opener: &Arc<Self>, reply: &_| {

@@ -51,7 +51,7 @@ tables!(Deferred { list });
 struct List {
     entries: HashMap<NodeId, Entry>,
     has_timer: bool,
-    /// The pool is publishing overdue values. One job at a time, so that a hung disk takes one thread.
+    /// The pool is publishing overdue values. Only one such job runs at a time, so that a hung disk blocks only one thread.
     is_publishing: bool,
 }
 
@@ -60,7 +60,7 @@ tables!(List { entries });
 struct Entry {
     writing: Arc<PendingWrite>,
     closed_at: Instant,
-    /// The handle whose RELEASE was answered. It is ended after the publication.
+    /// The value's last handle, if its RELEASE was answered already. Its cleanup follows the publication.
     released: Option<Arc<Handle>>,
 }
 
@@ -73,8 +73,8 @@ impl Deferred {
 }
 
 impl ValuePublisher {
-    /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop; whether it did. The value's room is
-    /// reserved now, so that the close reports a lack of it.
+    /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop. Returns whether it
+    /// did. The value's space is reserved now, so that the close reports a lack of space.
     pub(crate) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
         let may_defer = writing.state(Write::may_be_deferred)
             && self.is_alone_under_name(writing)
@@ -104,7 +104,7 @@ impl ValuePublisher {
             && self.records.child(at.dir, &at.name).is_none()
     }
 
-    /// The timer's task. It ends when no value waits.
+    /// The timer's task: publishes the values whose rename is overdue. Returns the next pause, or `None` if no value waits.
     fn publish_overdue(self: Arc<Self>) -> Option<Duration> {
         let due = self.deferred.older_than(RENAME_WAIT);
         let mut list = self.deferred.list.lock();
@@ -126,11 +126,11 @@ impl ValuePublisher {
     pub(crate) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
         let new = || Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
-        // It may have been published since the RELEASE arrived.
+        // The value may have been published since the RELEASE arrived.
         self.end_deferral(writing);
     }
 
-    /// Takes the deferred value that a rename of `name` in `dir` will publish out of the closes that the rename waits for.
+    /// Takes the caller's deferred value under a rename's source name out of `closing`, which the rename waits for.
     pub(crate) fn take_renamed(
         &self,
         closing: &mut Vec<Arc<PendingWrite>>,
@@ -145,7 +145,7 @@ impl ValuePublisher {
         closing.iter().position(is_renamed).map(|at| closing.swap_remove(at))
     }
 
-    /// Publishes those of `writes` that are deferred under their temporary names. Not for the event loop.
+    /// Publishes the deferred values among `writes` under their temporary names. Not for the event loop.
     pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
         for writing in writes {
             if writing.state(Write::is_deferred) {
@@ -174,25 +174,23 @@ impl ValuePublisher {
         }
     }
 
-    /// Makes the file of the next put ahead, unless that could keep the event loop waiting.
+    /// Creates the staging file for the next temporary file in advance, unless that could block the event loop.
     pub(crate) fn prepare_next_temporary(&self) {
         if self.defers_temp_files() && self.workers.is_quick() {
             self.writer.prepare_next_temporary();
         }
     }
 
-    /// Whether the mount has `--defer-temp-files`.
     pub(crate) fn defers_temp_files(&self) -> bool {
         self.deferred.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// FSYNCDIR. Not for the event loop.
+    /// Serves FSYNCDIR: publishes the deferred values and syncs all names. Not for the event loop.
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.publish_all_deferred();
         self.horizon.sync_names()
     }
 
-    /// Sets `--defer-temp-files`.
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {
         self.deferred.is_enabled.store(defers, Ordering::Relaxed);
     }

@@ -35,18 +35,18 @@ impl ValuePublisher {
             self.cache.after_forgetting(stale, || ());
         }
         if handle.replaces() {
-            // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
+            // Leave the old inode before it loses its key, or the next open by path would be taken for a reopen of it.
             self.leave(&handle.open);
         }
         if action == Action::Discard {
             self.discard(writing);
         }
-        // Of a value that is no longer staged, `publish` only ends the writing.
+        // For a value that is no longer staged, `publish` only tells the store that the writing has ended.
         let own_inode = Some(&*handle.open).filter(|_| !handle.replaces());
         self.end_write(writing, own_inode, kept.and_then(|_| self.publish(writing, false)))
     }
 
-    /// Ends a write whose last close has tried to publish it, and returns the open of its own inode if that is still counted.
+    /// Cleans up after a last close has tried to publish a write. `open` is its inode, if that open is still counted.
     pub(crate) fn end_write(
         &self,
         writing: &PendingWrite,
@@ -59,7 +59,7 @@ impl ValuePublisher {
             log::log!(level, "a value was not published at its last close: {e}");
         }
         if writing.is_created() && !writing.staged.lock().is_published() {
-            // The kernel keeps the entry that the create has made.
+            // The name is missing again, but the kernel still has the entry that the CREATE made.
             let at = writing.place();
             self.cache.note_missing(at.dir, &at.name);
         }
@@ -69,8 +69,8 @@ impl ValuePublisher {
         published.unwrap_or_default()
     }
 
-    /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and takes only the times. If that
-    /// inode was unlinked meanwhile, the name may be another lock's by now, and stays as it is.
+    /// Discards an empty overwrite of an equal empty value and copies only its times, so that the key keeps its inode and
+    /// its file locks. If that inode was unlinked meanwhile, the name may be another lock file's, and is left alone.
     ///
     /// Returns the inode's own value if a killed creator has left that staged, and it is to be published now.
     fn keep_lock_file(&self, handle: &Handle, writing: &PendingWrite) -> Result<Option<Arc<PendingWrite>>> {
@@ -91,7 +91,7 @@ impl ValuePublisher {
         if key
             .is_some_and(|key| key != handle.open.node && !writing.state(|w| rules::empty_yields_to(w, key)))
         {
-            // Its writer has truncated the value that replaced this inode's.
+            // The key has a newer value than this inode's, and the writer's truncation applies to that newer value.
             return Ok(None);
         }
         let times = SetAttr {
@@ -104,7 +104,7 @@ impl ValuePublisher {
         let touched = key
             .filter(|id| *id == handle.open.node)
             .map_or(Ok(()), |id| self.attributes.set_attr(id, &times));
-        // Dropped here so that it does not count as abandoned.
+        // Discarded here, so that the counter `abandoned` does not include it.
         writing.staged.lock().discard();
         touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })?;
         Ok(handle.open.staged_write().filter(|made| made.step(Event::Touched) == Action::Publish).cloned())

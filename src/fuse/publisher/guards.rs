@@ -1,4 +1,4 @@
-//! Counts that an open takes on its way. Each is given back on drop, unless the answer passes it to the kernel.
+//! The counts of an inode's opens. A guard returns its count when it is dropped, unless a handle has taken the count over.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::writes::state::Write;
 use crate::store::NodeId;
 
-/// One open of an inode.
+/// One counted open of an inode, which ends when this is dropped.
 #[must_use]
 pub(crate) struct OpenRef<'a> {
     /// `None` once a handle has the count.
@@ -41,7 +41,7 @@ impl Drop for OpenRef<'_> {
 }
 
 impl ValuePublisher {
-    /// Counts an open of a node, through `fresh` unless it is open already.
+    /// Counts an open of a node. If the node is not open yet, `fresh` becomes its entry. Without `fresh`, that fails.
     pub(crate) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
         self.opens
             .enter(id, fresh)
@@ -54,15 +54,15 @@ impl ValuePublisher {
         Some(self.open_ref(open.node, None)?).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(Error::raced)
     }
 
-    /// Keeps an empty value from eviction until its inode's last close; whether it still has its key. The kernel does not tell
-    /// which files are locked, so every empty value is treated as a lock file.
+    /// Protects an empty value from eviction until its inode's last close. Returns whether the value still has its key. The
+    /// kernel does not tell the daemon which files are locked, so every empty value is treated as a lock file.
     pub(crate) fn hold(&self, open: &OpenInode) -> bool {
         let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.tree.hold(open.node);
         open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
         is_held
     }
 
-    /// Returns the count of a handle.
+    /// Ends one counted open. The last one lifts the protection from eviction, and discards an abandoned value.
     pub(crate) fn leave(&self, open: &OpenInode) {
         if !self.opens.leave(open) {
             return;

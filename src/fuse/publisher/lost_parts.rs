@@ -47,7 +47,7 @@ impl ValuePublisher {
 
     /// Notes that a close is about to succeed. An overwrite has replaced whatever the file lacked.
     pub(crate) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
-        // Counting a deferred file's writer out now saves most puts a line of the journal.
+        // Counting a deferred file's writer out in this same change saves most puts a line in the journal.
         let has_left = writing.state(Write::is_deferred) && writing.leave_put();
         let change = |put: Put| {
             let put = if has_left { put.left() } else { put };
@@ -84,7 +84,8 @@ impl ValuePublisher {
         self.change_put(at, |_| None);
     }
 
-    /// Deletes the file of a locked name and fails, if it lacks a part. `own` is the staged value that the rename would publish.
+    /// Deletes the temporary file `at` and fails, if it lacks a part. The caller has locked the name. `own` is the staged
+    /// value that the rename would publish.
     pub(crate) fn refuse_lost_parts(&self, at: &EntryName, own: Option<&PendingWrite>) -> Result<()> {
         let loss = if is_temporary_name(&at.name) { self.inodes.loss_of(at) } else { Loss::None };
         if loss == Loss::None || own.is_some_and(|own| !own.is_created()) {

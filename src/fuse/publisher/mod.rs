@@ -29,7 +29,7 @@ use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 
-/// Gives each written file its end.
+/// Publishes or discards each written file.
 pub(super) struct ValuePublisher {
     deferred: Deferred,
     gate: Arc<Gate>,

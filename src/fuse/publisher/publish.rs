@@ -1,4 +1,4 @@
-//! Publishing and discarding a staged value. `writes::state` decides which close does it; a rename and the sync of a new key do too.
+//! Publishes or discards a staged value, at a rename, at the sync of a new key, or at the close that `writes::state` picks.
 
 use std::sync::atomic::Ordering;
 
@@ -17,8 +17,8 @@ impl ValuePublisher {
         self.store_settings.durability == Durability::Fsync
     }
 
-    /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close is not `still_open`: it also ends the writing of a
-    /// value that is published already.
+    /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes `false`
+    /// for `still_open`, which also ends the writing of a value that is published already.
     pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<Stale> {
         if writing.state(Write::may_have_lost_pages) {
             let e = Error::new(Kind::Locked, "the file was mapped while another process overwrote it too");
@@ -51,7 +51,7 @@ impl ValuePublisher {
         let replaced = match published {
             Ok(replaced) => replaced,
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::WouldWait) => return Err(e),
-            // Its key was unlinked and its directory removed while it was opened: as for any file without a name.
+            // The overwritten key was unlinked and its directory removed. Drop the value, like any unlinked file.
             Err(e) if e.kind() == Kind::NotFound && !writing.is_created() => {
                 self.discard(writing);
                 return Ok(None);
@@ -60,10 +60,10 @@ impl ValuePublisher {
         };
         self.cache.listing_changed(at.dir);
         if self.tree.has_expiry() && writing.state(|write| write.is_temporary) {
-            // The kernel has cached it without a time to live.
+            // The kernel has cached the temporary file's attributes without regard to the value's time to live.
             self.cache.forget_attributes(writing.node);
         }
-        // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
+        // The kernel may have cached the name as the replaced inode, or as missing unless its own CREATE made the entry.
         let created_here = self.opens.node(writing.node).is_some() && is_created_by_path;
         let stale = (replaced.is_some() || !created_here).then_some(at);
         if writing.state(|write| write.is_synced)
@@ -84,7 +84,7 @@ impl ValuePublisher {
         }
     }
 
-    /// Whether a value is empty, and its key has got data since it was opened.
+    /// Whether an empty value must be dropped because its key has received data since the value was opened.
     fn yields_to_key(&self, writing: &PendingWrite) -> Result<bool> {
         let at = writing.place();
         let yields =

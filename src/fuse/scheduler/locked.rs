@@ -18,7 +18,7 @@ use crate::fuse::writes::ticket::Call;
 use crate::store::{Backlog, NOWHERE, ROOT};
 use crate::workers::pool::Work;
 
-/// A backlog has no deadline: each of its steps makes progress.
+/// The timeout of a wait for a backlog, which in effect has none because each of its steps makes progress.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl RequestScheduler {
@@ -37,7 +37,7 @@ impl RequestScheduler {
         let [dir, _] = locked.dirs;
         let stage =
             self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
-        // Calls that the last daemon sent into their retry are not known, and may queue for one wait.
+        // A call that the previous daemon sent ESTALE looks new but has no retry left. It may queue for one fence wait.
         let may_be_inherited =
             self.inodes.follows_another_daemon() && self.locked.age() < self.settings.fence_wait + RETRY_LIFE;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
@@ -51,7 +51,7 @@ impl RequestScheduler {
         }
         let waits = plan.waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |room: &Arc<Room>, reply: R, done: Result<T>| match done {
-            // A removal that has overtaken the request uses up the retry too.
+            // If a removal has overtaken the request, the ESTALE for that spends the call's one retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
                 let stale = room.scheduler().retry_unlocked(locked, Stage::Sent(Obstacle::Fence(dir)));
                 answer(room, reply, Err(stale));
@@ -82,25 +82,25 @@ impl RequestScheduler {
         create: impl FnOnce(ReplyCreate) + Send + 'static,
     ) {
         if !locked.may_retry {
-            // The gate may refuse a request, which needs a retry.
+            // The gate refuses a request with ESTALE, which works only if the kernel can retry the call.
             return create(reply);
         }
         let opener = Caller { call: locked.call, ..locked.who };
-        // The retry must be told from other calls, and must send a request before it takes the lock. A call that has
-        // reached a stand-in may have used its retry on the way there.
+        // To wait unlocked, the retry needs a thread id to be recognised by, and must send a request before it takes the
+        // lock. A call that has reached a stand-in may have used its retry on the way there.
         let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
         if !self.gate.is_closed() || !can_wait_unlocked {
             return self.gate.pass(opener, Waiter::Create, reply, ReplyCreate::error, create);
         }
-        // The next daemon inherits the ticket, if the retry comes too late for this one.
+        // The next daemon inherits the ticket, if the retry arrives after the hand-over.
         self.tickets.request_retry(opener, NOWHERE);
         reply.error(errno(&self.retry_unlocked(locked, Stage::SentFromGate)));
     }
 
-    /// The ESTALE that makes the kernel drop its locks and walk the path again.
+    /// Notes the expected retry, and returns the ESTALE that makes the kernel drop its locks and walk the path again.
     fn retry_unlocked(&self, locked: Locked, sent: Stage) -> Error {
         self.locked.expect(locked, sent);
-        // The permission check of the walk then sends a GETATTR.
+        // Without cached attributes, the retry's permission check sends a GETATTR, which can wait without the lock.
         if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
             self.cache.forget_attributes(dir);
         }
@@ -156,7 +156,7 @@ impl RequestScheduler {
                 Obstacle::Fence(dir) => {
                     !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.tree.is_fenced(dir))
                 }
-                // After an error the request itself meets it.
+                // An error counts as cleared: the request then runs, and reports the error itself.
                 Obstacle::Backlog(backlog) => {
                     scheduler.workers.fences().change();
                     scheduler.mover.work_off(backlog).unwrap_or(true)
@@ -166,12 +166,12 @@ impl RequestScheduler {
             then.take_if(|_| is_cleared || is_last).map(|then| then(&room, stage)).is_some()
         };
         let fences = self.workers.fences();
-        // An outdated count of changes has it tried at once.
+        // Passing an outdated count of fence changes makes the first attempt run at once.
         fences.park(fences.changes().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
     }
 
-    /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
-    /// on the pool then, since making or removing a tenant syncs.
+    /// Plans a request for which the kernel has locked `dirs`. A request that holds the root's lock would block every
+    /// tenant, so it never waits for a fence. It runs on the pool, since making or removing a tenant syncs.
     pub(crate) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
         let waits = dirs.iter().all(|dir| match self.inodes.inode(*dir) {
             Inode::Node(id) => id != ROOT,
@@ -180,12 +180,12 @@ impl RequestScheduler {
         Plan { work: Work::Name, waits, ..Plan::change(!waits) }
     }
 
-    /// The plan of a change of existing names. It follows the last closes at and below them.
+    /// Plans a change of existing names. The change first waits for pending last closes at and below those names.
     pub(crate) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
         let mut plan = self.plan_locked(locked);
         for RequestName { parent, name } in names {
             let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };
-            // The rename of a directory counts what is in it.
+            // A directory's rename is slow because it counts the entries below the directory.
             let is_slow = |id| {
                 self.reader.is_large(id)
                     || self.reader.is_cold(id)

@@ -17,11 +17,11 @@ use crate::workers::proc_task;
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
 const CLOSE_WAIT: Duration = Duration::from_millis(1);
-/// How long a last close is waited for in all.
+/// The longest total wait for a last close.
 const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
 
 impl RequestScheduler {
-    /// The writes for a node's key whose last close may be on its way, and the node's own if it is behind its answers.
+    /// Like [`Self::last_closes_of`], plus the node's own write if an early-answered WRITE has not reached its file yet.
     pub(crate) fn closing_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let own = self.opens.node(id).and_then(|open| open.writing.clone());
         let mut closing = self.last_closes_of(id);
@@ -39,14 +39,14 @@ impl RequestScheduler {
         self.writes.at(dir, name).into_iter().filter(|writing| writing.may_be_closing()).collect()
     }
 
-    /// The other writes of a staged value's key whose last close may be on its way. The last close wins, so theirs must end first.
+    /// The other writes of a staged value's key whose last close may be pending. They must end first: the last close wins.
     pub(crate) fn closing_beside(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
         let at = writing.is_staged().then(|| writing.place());
         let closing = at.into_iter().flat_map(|at| self.closing_at(at.dir, Some(&at.name)));
         closing.filter(|other| other.node != writing.node).collect()
     }
 
-    /// Those under a name and, if that is a directory, in it: they would keep it from being removed or replaced.
+    /// The writes that may be closing under a name, or in the directory of that name. They would block its removal.
     pub(super) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
         let below = self.writes.has_staged().then(|| self.records.child(dir, name)).flatten();
         [self.closing_at(dir, Some(name)), below.map(|id| self.closing_at(id, None)).unwrap_or_default()]
@@ -76,8 +76,8 @@ impl RequestScheduler {
         });
     }
 
-    /// If the caller has seen close(2) return, the kernel has sent the RELEASE before this request, and an event loop has read it. So
-    /// none is on its way once every loop has been seen idle.
+    /// Waits for the last closes of these writes. If the caller has seen close(2) return, the kernel sent the RELEASE
+    /// before this request, and an event loop has read it. So no RELEASE is pending once every loop has been seen idle.
     fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
         self.publisher.publish_deferred(closing);
         closing
@@ -101,7 +101,7 @@ impl RequestScheduler {
         }
     }
 
-    /// The value of a handle, if it has a write that is answered and not ended.
+    /// The write of a handle, if an early-answered WRITE has not reached its file yet.
     pub(crate) fn written_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
         self.opens.handle(fh.0)?.write().filter(|writing| writing.file.is_behind()).cloned()
     }
@@ -115,7 +115,7 @@ impl RequestScheduler {
     ) {
         let Some(writing) = self.written_behind(fh) else { return then(room) };
         let room = Arc::clone(room);
-        // The request may be a RELEASE. The write that it waits for has its room already.
+        // `Work::Free` fits, since the request may be a RELEASE, and the awaited write needs no more space.
         self.workers.run_as(Work::Free, move || {
             writing.await_write();
             drop(writing);

@@ -16,7 +16,7 @@ use crate::workers::pool::Work;
 pub(crate) enum RunOn {
     /// The event loop, unless the request needs blocking work or other changes are slow.
     Loop,
-    /// The event loop, if all that the request reads is in memory. It changes nothing before it has read that.
+    /// The event loop, if all that the request reads is in memory. The request must change nothing before those reads.
     LoopIfCached,
     Pool,
 }
@@ -24,9 +24,9 @@ pub(crate) enum RunOn {
 /// When and where a request runs.
 pub(crate) struct Plan {
     pub(crate) on: RunOn,
-    /// Its kind, if it comes to the pool.
+    /// The kind of work that the request counts as on the pool.
     pub(crate) work: Work,
-    /// Whether it waits for a closed fence. A request that holds the kernel's lock of the root directory must not.
+    /// Whether the request waits for a closed fence. It must not while the kernel holds the root directory's lock for it.
     pub(crate) waits: bool,
     /// The writes whose last close may be on its way, and must end first.
     pub(crate) after: Vec<Arc<PendingWrite>>,
@@ -57,7 +57,7 @@ impl<Room, R, T, F: FnOnce(&Arc<Room>, R, Result<T>) + Send + 'static> Finish<Ro
 
 /// How often a request that loses races is tried: a tenth of a second in all.
 const MOST_TRIES: u32 = 128;
-/// After these tries the request pauses, since the winner's thread may have no processor.
+/// After this many tries the request pauses between tries, since the thread that won the race may not be scheduled.
 const QUICK_TRIES: u32 = 8;
 const PAUSE: Duration = Duration::from_micros(10);
 
@@ -73,8 +73,8 @@ pub(crate) fn repeat<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
 }
 
 impl RequestScheduler {
-    /// Runs a request by its plan. One that a fence refuses ([`Kind::Busy`]) runs again whenever a fence opens, and a last time when
-    /// `--fence-wait` is over.
+    /// Runs a request by its plan. A request that a fence refuses ([`Kind::Busy`]) runs again whenever a fence opens, and a
+    /// last time when `--fence-wait` is over.
     pub(crate) fn schedule<Room: Scheduled, R: Send + 'static, T>(
         &self,
         room: &Arc<Room>,

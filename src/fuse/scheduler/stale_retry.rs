@@ -1,4 +1,4 @@
-//! Requests that another program's replacement overtakes: the inode that they are about has lost its key.
+//! Runs requests about an inode that may lose its key meanwhile, because another program replaces the value.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -25,7 +25,7 @@ impl RequestScheduler {
         let is_kept = move |scheduler: &Self| {
             scheduler.opens.node(id).is_some() || scheduler.retries.found(who, id).is_some()
         };
-        // If it has just lost its key and is still open or held, the request applies to that file.
+        // If the inode has just lost its key but its file is still open, a second run applies the request to that file.
         let run = move |room: &Arc<Room>, reply: &R| {
             let scheduler = room.scheduler();
             run(room, reply).or_else(|e| {

@@ -22,7 +22,7 @@ use crate::fuse::writes::{EntryName, Flags};
 use crate::store::{self, NodeId};
 use crate::workers::Workers;
 
-/// Follows each call through the kernel's one retry.
+/// Follows each system call that got ESTALE through the kernel's single retry.
 pub(super) struct RetryTickets {
     is_timer_set: AtomicBool,
     publisher: Arc<ValuePublisher>,
@@ -67,7 +67,7 @@ impl RetryTickets {
         self.retries.with(who, |_| Some(())).is_some()
     }
 
-    /// Tells whether a request about `id` is a retry, and drops the thread's ticket if it cannot be part of one.
+    /// Returns the caller with `call` and `arrival` set. Drops the thread's ticket if this request is not its retry.
     pub(super) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
         let mut ticket = self.retries.with(who, |retry| Some(retry.ticket.clone()));
         // Callers in a foreign PID namespace share one ticket, and must not end each other's.
@@ -78,7 +78,7 @@ impl RetryTickets {
         Caller { call, arrival: ticket.map_or(Arrival::First, |ticket| ticket.arrival(id)), ..who }
     }
 
-    /// Records a LOOKUP; the call whose retry it is part of.
+    /// Records a LOOKUP in the caller's ticket. Returns the call that is being retried, if the LOOKUP is part of a retry.
     pub(super) fn begin_second_lookup(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Call> {
         let (call, is_covered) = self.retries.with(who, |retry| {
             retry.held = None;
@@ -90,7 +90,7 @@ impl RetryTickets {
         is_covered.then_some(call)
     }
 
-    /// Holds what a second lookup has found. The walk ends there unless that is a symbolic link.
+    /// Records what a retry's lookup found, and keeps that file open. `at` is `None` for a symlink, where the walk goes on.
     pub(super) fn end_second_lookup(
         &self,
         who: Caller,
@@ -101,7 +101,7 @@ impl RetryTickets {
         self.cancel(self.retries.with(who, |retry| {
             retry.held = held;
             retry.ticket.end_walk(at?, found);
-            // The path ends elsewhere than at the reservation. The kernel may refuse that file, and send no OPEN.
+            // Cancel a reserved open if the path led to another file. The kernel may refuse that file, and send no OPEN.
             retry.reserved.take_if(|reserved| Some(reserved.node()) != found)
         }));
     }
@@ -122,7 +122,7 @@ impl RetryTickets {
         Error::lost_key()
     }
 
-    /// Issues tickets for the opens that the last daemon answered with ESTALE when it let go.
+    /// Issues tickets for the opens that the previous daemon answered with ESTALE when it handed the mount over.
     pub(super) fn inherit_retries(self: &Arc<Self>) {
         for (tid, flags) in &self.inodes.inherited().refused_opens {
             self.issue_ticket(*tid, Ticket::new(Call::Open(Flags(*flags)), store::NOWHERE, None), None);
@@ -154,7 +154,7 @@ impl RetryTickets {
         let action = handle.writing.as_ref().map_or(Action::Nothing, |w| w.undo_open(handle.opened_by));
         match action {
             Action::Nothing => self.publisher.leave(&handle.open),
-            // The value's other writers have closed it, and it has waited for this open. A publication may block.
+            // The other writers have closed the value, so undoing this open publishes it. That may block.
             Action::Publish => {
                 let publisher = Arc::clone(&self.publisher);
                 let cache = Arc::clone(&self.cache);
@@ -169,12 +169,11 @@ impl RetryTickets {
         self.expire(Instant::now() + TICKET_LIFE);
     }
 
-    /// Drops the tickets that end by `due`.
     fn expire(&self, due: Instant) {
         self.retries.take_expired(due).into_iter().for_each(|retry| self.cancel(retry.reserved));
     }
 
-    /// Sets the timer, while there are tickets.
+    /// Sets the timer that drops expired tickets, unless it is set already or there are no tickets.
     fn expire_later(self: &Arc<Self>) {
         if self.retries.is_empty() || self.is_timer_set.swap(true, Ordering::SeqCst) {
             return;
@@ -191,11 +190,11 @@ impl RetryTickets {
         self.workers.fences().park(self.workers.fences().changes(), Instant::now() + TICKET_LIFE, attempt);
     }
 
-    /// The answer to a request whose inode has lost its key. By path, the kernel looks it up once more and checks permissions anew.
+    /// Chooses the error for a request whose inode may have lost its key. A call by path gets ESTALE, for a new lookup.
     pub(super) fn overtaken(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
         match who.arrival == Arrival::ByDescriptor {
             _ if !self.view.has_lost_key(id, &e) => e,
-            // A caller that has it open asks about the inode, and not the key.
+            // A caller that has the inode open means that inode, and not the key.
             true if self.opens.node(id).is_some() => e,
             false if !self.retries.held(who, id).is_some_and(|held| held.is_removed()) => {
                 self.request_retry(who, id)

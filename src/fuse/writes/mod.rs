@@ -24,7 +24,7 @@ impl EntryName {
         EntryName { dir, name: name.into() }
     }
 
-    /// The place of an unnamed file, where no key can be.
+    /// The placeholder name of an O_TMPFILE file, which no key can have.
     pub(crate) fn none() -> EntryName {
         EntryName::new(NOWHERE, [])
     }

@@ -23,10 +23,10 @@ const APPEND: i32 = O_WRONLY | O_CREAT | O_APPEND;
 /// A put whose writes add up in a shared file.
 const PART: i32 = PUT | O_APPEND;
 const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
-/// One write. It is more than a pid file has, so that an overwrite gets its own inode with and without passthrough.
+/// The length of one write. It exceeds a pid file's, so an overwrite gets its own inode with and without passthrough.
 const WRITE_BYTES: u64 = 1000;
 
-/// The key whose name is taken for a temporary file's, in a scenario that renames it.
+/// The index of the key that has a temporary file's name, in the scenarios that rename it.
 const TEMPORARY: usize = 1;
 
 /// A system call. A process has one descriptor.
@@ -54,7 +54,7 @@ enum Syscall {
     Unlink(usize),
     /// Renames the temporary name to key 0.
     Rename,
-    /// As another user, below a sticky directory.
+    /// An unlink through `by-key` by another user, below a sticky directory.
     UnlinkByKey(usize),
 }
 
@@ -144,7 +144,7 @@ const SCENARIOS: [Scenario; 19] = {
     ]
 };
 
-/// The faults that the write path once had.
+/// Bugs that the write path once had. Each can be planted in the model, which must then find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     TicketOutlivesCall,
@@ -170,20 +170,20 @@ struct Node {
     key: usize,
     /// One letter a write: `o` for an old value, else the number of the process.
     data: String,
-    /// A bit for each process's attribute, and those that its own writer has set.
+    /// A bit for each process whose attribute the value has. `own_marks` has the bits that the value's own writer has set.
     marks: u8,
     own_marks: u8,
     write: Option<Write>,
     is_removed: bool,
     /// A process that wrote it was killed, and no writer has finished it since.
     is_torn: bool,
-    /// Something has happened that the manual allows to discard it.
+    /// Something has happened after which the manual allows the value to be discarded.
     may_be_lost: bool,
-    /// Another value with data was published since it was opened.
+    /// Another value with data was published since this value was opened.
     is_overtaken: bool,
     /// Another writer has finished an empty value on its inode.
     is_touched: bool,
-    /// It is from O_TMPFILE, and no link is under way.
+    /// The value is from O_TMPFILE, and no link is under way.
     is_unnamed: bool,
 }
 
@@ -194,7 +194,7 @@ struct File {
     /// The node whose data it reads and writes.
     value: usize,
     flags: Flags,
-    /// The process that opened it, which tells it from an equal one.
+    /// The process that opened the file. It distinguishes files whose other fields are equal.
     opener: usize,
 }
 
@@ -203,7 +203,7 @@ struct File {
 enum Walk {
     #[default]
     NotStarted,
-    /// It has passed a negative entry, when there were so many nodes.
+    /// The walk has passed a negative entry. The number is how many nodes existed at that moment.
     Missed(usize),
     At(usize),
 }
@@ -222,7 +222,7 @@ struct Task {
     is_renamed: bool,
     has_written: bool,
     is_dead: bool,
-    /// Its link holds the lock of this key.
+    /// The key whose name the task's unfinished link has locked.
     linking: Option<usize>,
 }
 
@@ -329,7 +329,7 @@ impl Machine {
         Content { size_bytes: self.0.nodes[node].data.len() as u64 * WRITE_BYTES, mtime_nanos: 0 }
     }
 
-    /// Whether a request about a key waits for a last close.
+    /// Whether a request about a key must wait for a last close.
     fn awaits_close(&self, key: usize) -> bool {
         let is_closing = |node: usize| self.write(node).last_close != LastClose::NotInSight;
         self.0.releases.iter().any(|file| self.staged_at(key).contains(&file.value) && is_closing(file.value))
@@ -363,7 +363,7 @@ impl Machine {
             .find(|node| self.0.nodes[*node].write.as_ref().is_some_and(Write::is_deferred))
     }
 
-    /// What a request that names a key does first.
+    /// Publishes a key's deferred value, as every request that names the key does first.
     fn publish_deferred(&mut self, key: usize) {
         let is_there =
             |machine: &Machine| machine.deferred().filter(|node| machine.0.nodes[*node].key == key);
@@ -513,7 +513,7 @@ impl Machine {
         self.stage(who, self.0.nodes[inode].key, flags, InodeUse::Shared { old: id(inode) })
     }
 
-    /// The file that a CREATE opens.
+    /// Serves a CREATE, and returns the file that it opens.
     fn create(&mut self, who: usize, key: usize, flags: Flags) -> Result<File, &'static str> {
         let file = |inode, value| Ok(File { inode, value, flags, opener: who });
         if !self.has(Fault::TicketOutlivesCall) {
@@ -546,7 +546,7 @@ impl Machine {
         }
     }
 
-    /// The file that an OPEN opens.
+    /// Serves an OPEN, and returns the file that it opens.
     fn open(
         &mut self,
         who: usize,
@@ -712,7 +712,7 @@ impl Machine {
         File { inode: node, value: node, flags, opener: who }
     }
 
-    /// One of the two steps of a link; its outcome if that was the last.
+    /// Does one of the two steps of a link. Returns the outcome after the last step.
     fn link(&mut self, who: usize, key: usize) -> Option<Outcome> {
         let Some(File { value: node, .. }) = self.0.tasks[who].file else { return Some(Err("EBADF")) };
         if self.0.tasks[who].linking.take().is_some() {
@@ -753,7 +753,7 @@ impl Machine {
 
 /// The kernel.
 impl Machine {
-    /// One request of an open(2); its outcome if that was the last.
+    /// Sends the next request of an open(2). Returns the outcome after the last request.
     fn walk(&mut self, who: usize, key: usize, flags: Flags) -> Option<Outcome> {
         let Task { walk, is_retry, .. } = self.0.tasks[who];
         let opened = match walk {
@@ -885,7 +885,7 @@ impl Machine {
             .collect()
     }
 
-    /// Makes a move; the outcome of the system call that it ends.
+    /// Makes a move. Returns the outcome of the system call that the move ends, if any.
     fn make(&mut self, step: Move) -> Option<Outcome> {
         let event = SCENARIOS[self.0.scenario].events.iter().position(|event| *event == step);
         self.0.happened |= event.map_or(0, |n| 1 << n);
@@ -985,7 +985,7 @@ impl Model for WritePath {
                     .as_ref()
                     .is_some_and(|write| write.is_staged() && !write.is_deferred())
             };
-            // Nothing stays staged without a handle, but for the timer.
+            // No value stays staged without a handle, except a deferred value, which the timer publishes.
             world.broken.is_none() && (0..world.nodes.len()).filter(is_staged).all(is_open)
         })]
     }
@@ -1029,8 +1029,8 @@ fn planted_faults_are_found() {
     }
 }
 
-/// Collects histories in which each system call ends before the next begins. One is kept if it shows a call with a new outcome, or a
-/// new end.
+/// Collects histories in which each system call ends before the next begins. A history is kept if it shows a call with a
+/// new outcome, or a new final state.
 #[derive(Default)]
 struct Histories {
     visited: HashSet<World>,
@@ -1094,7 +1094,7 @@ impl Histories {
 #[test]
 fn the_replayed_histories_are_those_of_the_model() {
     let mut histories = Histories::default();
-    // A replay cannot hold the timer back. `mount-tests/files/temporary.rs` has those cases.
+    // A replay cannot delay the timer for deferred files. `mount-tests/files/temporary.rs` has those cases.
     let replayed =
         WritePath(None).init_states().into_iter().filter(|world| !SCENARIOS[world.scenario].defers());
     replayed.for_each(|world| histories.explore(world, Vec::new()));

@@ -87,25 +87,25 @@ use crate::key::is_temporary_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 
-/// Room for a process id, a host name and a time.
+/// The greatest length of a value that may be a pid file: enough for a process id, a host name and a time.
 pub(crate) const PID_FILE_BYTES: u64 = 512;
 /// The least length of a pool. A lock file that is sized for a shared map is shorter.
 const POOL_BYTES: u64 = 1 << 20;
 
-/// What a caller is to a written file.
+/// How a calling process is related to the processes that opened a written file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Relation {
     Opener,
-    /// An opener started it with the file's name as an argument.
+    /// An opener started the caller with the file's name as an argument.
     GivenName,
     /// A child of an opener, or a child's child.
     Descendant,
     Stranger,
-    /// It is in a foreign PID namespace.
+    /// The caller is in a foreign PID namespace, so the daemon cannot identify it.
     Unknown,
 }
 
-/// What a process is to a write; `None` if that depends on its ancestors, which are costly to read.
+/// The relation of a process to a write. `None` if that depends on the process's ancestors, which are costly to read.
 pub(crate) fn relation(write: &Write, process: Process) -> Option<Relation> {
     match () {
         () if process == Process::UNKNOWN => Some(Relation::Unknown),
@@ -118,19 +118,19 @@ pub(crate) fn relation(write: &Write, process: Process) -> Option<Relation> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Visibility {
     Hidden,
-    /// stat and readdir find it.
+    /// stat and readdir find the file, but it cannot be read.
     NameOnly,
     Readable,
 }
 
-/// "Who can see a new file before it is published".
+/// How much a caller sees of an unpublished new file. The rules are under "Who sees a new file" above.
 pub(crate) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibility {
     match who {
         Relation::Opener | Relation::GivenName => Visibility::Readable,
         // Unknown callers count as one process, since the writer among them must be able to rename its file.
         Relation::Unknown if write.openers.contains(&Process::UNKNOWN) => Visibility::Readable,
         Relation::Descendant if write.is_read_write && is_empty => Visibility::Readable,
-        // A scanner looks the name up while the creator waits for it under the directory's lock. A miss would need that lock.
+        // A scanner looks the name up while the creator waits for it with the directory locked. A miss needs that lock.
         _ if (write.intent == Intent::Exclusive || write.is_scanned) && is_empty => Visibility::NameOnly,
         _ => Visibility::Hidden,
     }
@@ -141,8 +141,8 @@ pub(crate) fn is_pool(write: &Write) -> bool {
     write.is_read_write && write.sized_bytes >= POOL_BYTES
 }
 
-/// Whether a staged file refuses a create with O_EXCL. A hidden file does too, since it may be a lock with content, as git's are.
-/// A pool's successor unlinks the name first. That call misses the hidden file, but it frees the name.
+/// Whether a staged file makes a create with O_EXCL fail. Even a hidden file does, since it may be a lock with content, as
+/// git's are. The exception is a hidden pool that the next engine has tried to unlink.
 pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
     seen != Visibility::Hidden || !write.is_given_up
 }
@@ -167,7 +167,7 @@ pub(crate) enum Verdict {
     Miss,
 }
 
-/// "Several writers of one key": a CREATE without O_EXCL, while the key is being created.
+/// Decides a CREATE without O_EXCL of a key that is being created. See "Several writers of one key" above.
 pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
     if !flags.truncates() || who == Relation::Opener || flags.is_read_write() && is_empty {
         Verdict::Join
@@ -178,7 +178,7 @@ pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
     }
 }
 
-/// The facts of an open of a written file.
+/// What the rules need to know about one more open of a file that is being written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OpenFacts {
     pub(crate) flags: Flags,
@@ -187,7 +187,7 @@ pub(crate) struct OpenFacts {
     pub(crate) is_empty: bool,
 }
 
-/// A rule about such an open.
+/// A yes-or-no rule about an open of a file that is being written.
 pub(crate) type OpenRule = fn(&Write, OpenFacts) -> bool;
 
 /// Whether an open is an O_TRUNC by an opener's thread, while another of its threads may be writing the value.
@@ -196,14 +196,14 @@ fn is_other_threads_put(write: &Write, OpenFacts { flags, process, thread, .. }:
     flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
 }
 
-/// Whether another thread's O_TRUNC joins a value: it does while that is empty, so that threads can write one file in parts. Later it
-/// begins a value of its own, so that it cuts nothing that is written.
+/// Whether another thread's O_TRUNC joins a value. It does while the value is empty, so that threads can write one file in
+/// parts. Later the open begins a separate value, so that it truncates no written data.
 pub(crate) fn shares(write: &Write, open: OpenFacts) -> bool {
     is_other_threads_put(write, open) && open.is_empty && write.is_shareable()
 }
 
-/// Whether another thread's O_TRUNC of a new key begins a value of its own. A file that can be read, or whose descriptor a shell has
-/// moved, is opened again on purpose.
+/// Whether another thread's O_TRUNC of a new key begins a separate value. It does not if the file is open for reading too,
+/// or a shell has moved its descriptor, since such a file is opened again on purpose.
 pub(crate) fn is_second_put(write: &Write, open: OpenFacts) -> bool {
     let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
     let is_put = write.intent == Intent::Plain
@@ -214,8 +214,8 @@ pub(crate) fn is_second_put(write: &Write, open: OpenFacts) -> bool {
     is_put && is_other_threads_put(write, open) && !shares(write, open)
 }
 
-/// An OPEN of a staged file's inode. It proves no lookup: CREATE fills a negative entry in place while other path walks pass it. A
-/// retry tells such a path from a descriptor.
+/// Decides an OPEN of a staged file's inode. The OPEN does not prove that the caller's lookup found the file, since CREATE
+/// fills a negative entry in place while other path walks pass it. A retry tells such a walk from a reopened descriptor.
 pub(crate) fn open_staged(
     write: &Write,
     flags: Flags,
@@ -224,7 +224,7 @@ pub(crate) fn open_staged(
     is_empty: bool,
 ) -> Verdict {
     if write.is_unnamed() {
-        // Only a descriptor leads to it.
+        // Only a descriptor leads to an O_TMPFILE file.
         return Verdict::Join;
     }
     let as_create = match create(flags, who, is_empty) {
@@ -254,14 +254,14 @@ pub(crate) fn may_link_in_batch(write: &Write, origin: Option<Origin>, process: 
     origin.is_some() && write.origin == origin && write.openers.first().is_some_and(|maker| maker.is(process))
 }
 
-/// Whether a reader gets an open inode that has no key. A discarded value is not whole, so only a descriptor or the caller's own lookup
-/// leads to it.
+/// Whether a reader may open an inode that is still open but has lost its key. A discarded value is incomplete, so it may
+/// be reached only through a descriptor or by the lookup of the caller's own retry.
 pub(crate) fn may_read_unlinked(arrival: Arrival, is_whole: bool) -> bool {
     matches!(arrival, Arrival::ByDescriptor | Arrival::Found) || arrival != Arrival::First && is_whole
 }
 
-/// Whether a reader of a replaced inode that nobody has open gets the key's present value. It has no retry left, and nothing was held
-/// for it: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
+/// Whether a reader of a replaced inode that nobody has open gets the key's present value. Such a reader has no retry left
+/// and no file kept open for it: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
 pub(crate) fn reads_successor(arrival: Arrival) -> bool {
     matches!(arrival, Arrival::ByDescriptor | Arrival::AfterMiss)
 }
@@ -274,8 +274,8 @@ pub(crate) fn joins_overwrite(write: &Write, open: OpenFacts) -> bool {
     write.phase == Phase::Staged && write.is_open() && write.is_opener(open.process) && open.flags.writes()
 }
 
-/// Whether a descriptor of the old inode is reopened on this overwrite. An unlinked one of an empty file gives way to that file, which
-/// other descriptors may read (`exec 3>$t 4<$t; rm $t`).
+/// Whether reopening a descriptor of the old inode gives this overwrite. An unlinked overwrite of an empty file does not
+/// count: the reopen gets that old file, which other descriptors may read (`exec 3>$t 4<$t; rm $t`).
 pub(crate) fn is_reopened(write: &Write) -> bool {
     write.shares_inode() && (write.phase != Phase::Discarded || write.truncation != Truncation::OfNothing)
 }
@@ -287,8 +287,8 @@ pub(crate) fn rename_publishes(write: &Write, who: Relation, is_lock_file: bool)
     write.phase == Phase::Staged && is_writer && !is_lock_file
 }
 
-/// Whether an empty value yields to `value`, the key's data at its last close. On ext4 a truncation takes effect at the open, and what
-/// others write afterwards stays.
+/// Whether an empty staged value is dropped in favour of `value`, which the key has at the last close. On ext4 a truncation
+/// takes effect at the open, and what others write afterwards stays.
 pub(crate) fn empty_yields_to(write: &Write, value: NodeId) -> bool {
     match write.truncation {
         Truncation::OfNothing => true,
@@ -304,7 +304,7 @@ pub(crate) fn disturbs_reader(write: &Write, thread: u32, arrival: Arrival) -> b
     write.shares_inode() && write.is_staged() && is_another && arrival == Arrival::First
 }
 
-/// Whether a writer on a shared inode could map the old value: with passthrough a map is of the backing file.
+/// Whether a writer on a shared inode could map the old value. With passthrough, a map shows the backing file.
 pub(crate) fn may_map_old(flags: Flags, is_passed_through: bool, old_bytes: u64) -> bool {
     flags.is_read_write() && is_passed_through && old_bytes > 0
 }
@@ -321,7 +321,7 @@ pub(crate) struct Overwrite {
     pub(crate) is_cached: bool,
     /// The inode is open for reading, and nobody else overwrites it.
     pub(crate) is_only_read: bool,
-    /// The inode has lost its key to the value that is overwritten.
+    /// The opened inode has already lost its key to a newer value, which is the one to overwrite.
     pub(crate) is_replaced: bool,
     /// The caller has a descriptor that writes this inode, and may be opening that again.
     pub(crate) may_reopen: bool,
@@ -348,7 +348,7 @@ pub(crate) enum OverwriteVerdict {
     ShareInodeAfterReaders,
 }
 
-/// "Overwrites". The kernel empties an inode that is opened with O_TRUNC, so a writer gets its own unless the key may be a lock file.
+/// Chooses an overwrite's inode. The kernel empties an inode at O_TRUNC, so only a possible lock file is shared by choice.
 pub(crate) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
     let Overwrite { flags, arrival, via, old_bytes, is_cached, is_only_read, is_replaced, may_reopen } =
         facts;

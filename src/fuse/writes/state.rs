@@ -70,56 +70,55 @@ use super::{EntryName, Flags};
 use crate::os::process::{Process, Program};
 use crate::store::NodeId;
 
-/// A file from the open that stages it to its last RELEASE.
+/// The state of a written file, from the open that stages it to its last RELEASE.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Write {
-    /// Where it will be published.
+    /// The name under which the value will be published.
     pub(crate) name: EntryName,
     pub(crate) inode: InodeUse,
-    /// Set if O_TMPFILE has made it.
+    /// Set if the file was opened with O_TMPFILE.
     pub(crate) origin: Option<Origin>,
     pub(crate) intent: Intent,
     pub(crate) is_read_write: bool,
-    /// The thread that began it.
+    /// The id of the thread that began the write.
     pub(crate) thread: u32,
     pub(crate) phase: Phase,
     pub(crate) last_close: LastClose,
-    /// Its writer is expected to rename it. The kernel caches its entry, and its publication may be deferred.
+    /// The writer is expected to rename the file. The kernel caches its entry, and its publication may be deferred.
     pub(crate) is_temporary: bool,
-    /// The greatest length that its writer has given it with ftruncate or fallocate.
+    /// The greatest length that the writer has set with ftruncate or fallocate.
     pub(super) sized_bytes: u64,
-    /// A process that cannot see it has tried to unlink its name.
+    /// A process from which the file is hidden has tried to unlink its name.
     pub(super) is_given_up: bool,
-    /// An on-access scanner has opened it, or is expected to.
+    /// An on-access scanner has opened the file, or is expected to.
     pub(super) is_scanned: bool,
-    /// A sync left it staged, so its publication must sync.
+    /// The file was synced while it stayed staged, so its publication must sync too.
     pub(crate) is_synced: bool,
-    /// FLUSH requests that published nothing.
+    /// The number of FLUSH requests that did not publish the value.
     pub(crate) flushes: u32,
-    /// The processes that opened it.
     pub(crate) openers: Vec<Process>,
     /// Processes that inherited a descriptor and wrote through the daemon.
     pub(crate) heirs: Vec<Process>,
     /// Programs that an opener started with the file's name as an argument.
     pub(crate) readers: Vec<Process>,
-    /// Processes that listed its directory and were not shown it.
+    /// Processes that listed the file's directory while the file was hidden from them.
     pub(crate) hidden_from: Vec<Process>,
-    /// The kernel may hold changed pages of it, for a map.
+    /// The kernel may have dirty pages of the file, from a memory map.
     pub(crate) is_mapped: bool,
     pub(crate) truncation: Truncation,
-    /// Another value was staged on its inode meanwhile.
+    /// Another value was staged on the same inode during this write.
     is_crowded: bool,
-    /// Threads that have opened it with O_TRUNC and not closed it yet.
+    /// Threads that have opened the file with O_TRUNC and not closed it yet.
     unclosed_threads: Vec<u32>,
-    /// Another thread's O_TRUNC has joined it, so it waits for all of `unclosed_threads`.
+    /// Another thread's O_TRUNC has joined the write, so the publication waits for all of `unclosed_threads`.
     pub(crate) is_shared_by_threads: bool,
     handles: u32,
     /// The length at the last FLUSH.
     flushed_bytes: Option<u64>,
     sharing: Sharing,
-    /// The opener that closed it first, while it was empty: possibly a shell that sets up a redirection.
+    /// The opener that closed the file first, while it was empty. It may be a shell that sets up a redirection.
     shell: Option<Shell>,
-    /// The kill that no normal close has cancelled yet.
+    /// Set when a signal has ended a process that had the file open, until a normal close cancels that.
     kill: Option<Kill>,
 }
 
@@ -127,9 +126,9 @@ pub(crate) struct Write {
 pub(crate) enum Phase {
     /// Staged for an open that the kernel has yet to retry.
     Reserved,
-    /// From O_TMPFILE. Only a link publishes it.
+    /// Opened with O_TMPFILE. Only a link publishes the file.
     Unnamed,
-    /// A link is publishing it, and counts as one of its handles meanwhile.
+    /// A link is publishing the file, and counts as one of its handles meanwhile.
     Linking,
     Staged,
     /// A temporary file that a close would have published. It stays staged for its rename.
@@ -157,7 +156,6 @@ pub(crate) enum InodeUse {
 }
 
 impl InodeUse {
-    /// The node that is overwritten.
     pub(crate) fn old(self) -> Option<NodeId> {
         match self {
             InodeUse::Created { .. } => None,
@@ -166,13 +164,13 @@ impl InodeUse {
     }
 }
 
-/// Whose data the writer has asked to empty.
+/// Which value the writer's truncation applies to. An empty close replaces only that value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Truncation {
     /// The key was absent or empty at the open.
     OfNothing,
     Of(NodeId),
-    /// It has truncated the file again since the open.
+    /// The writer has truncated the file again since the open.
     OfAnyValue,
 }
 
@@ -186,7 +184,7 @@ pub(crate) enum Intent {
     Journal,
 }
 
-/// The kernel sends the last RELEASE after close(2) has returned, so any FLUSH may have been the last.
+/// How far the last close has come. The last RELEASE arrives after close(2) returns, so any FLUSH may have been the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum LastClose {
     NotInSight,
@@ -198,11 +196,11 @@ pub(crate) enum LastClose {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Sharing {
     Alone,
-    /// Another process opened it with O_TRUNC, possibly to lock it.
+    /// Another process opened the file with O_TRUNC, possibly to lock it.
     AsLockFile,
-    /// One of those processes has closed it while it was empty, as `: > key` does.
+    /// Such a process has closed the file while it was empty, as `: > key` does.
     Touched,
-    /// Another process opened it without O_TRUNC.
+    /// Another process opened the file without O_TRUNC.
     Joined,
 }
 
@@ -219,29 +217,29 @@ struct Kill {
     is_of_helpers: bool,
 }
 
-/// A sample of the file, which shows the writes that the kernel passes through.
+/// The file's size and mtime at one moment. They reveal passthrough writes, which the daemon does not see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Content {
     pub(crate) size_bytes: u64,
     pub(crate) mtime_nanos: i128,
 }
 
-/// The facts of a FLUSH.
+/// What the state machine needs to know about a FLUSH.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Flush {
     pub(crate) process: Process,
-    /// The thread that opened the handle. Any other may close it.
+    /// The thread that opened the handle, which need not be the thread that closes it.
     pub(crate) opened_by: u32,
     /// The signal that is ending the process.
     pub(crate) signal: Option<i32>,
-    /// Needed only with a signal, and for the first close of an empty file.
+    /// The closing program. It is read only if there is a signal, or for the first close of an empty file.
     pub(crate) program: Option<Program>,
     pub(crate) content: Content,
     /// A write, sync or allocation has failed, which the close must report.
     pub(crate) has_failed_call: bool,
 }
 
-/// The facts of a RELEASE.
+/// What the state machine needs to know about a RELEASE.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Release {
     /// The thread that opened the handle.
@@ -249,21 +247,21 @@ pub(crate) struct Release {
     pub(crate) content: Content,
     /// Whether a signal has ended the opener; `None` unless it was watched because an io_uring may hold the file.
     pub(crate) is_opener_killed: Option<bool>,
-    /// Another handle is open on its inode, and may hold a lock on it.
+    /// Another handle is open on the same inode, and may hold a file lock on it.
     pub(crate) is_inode_in_use: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
-    /// Its open had O_TMPFILE.
+    /// The file was opened with O_TMPFILE.
     Unnamed(Origin),
-    /// A link is about to publish it under this name.
+    /// A link is about to publish the file under this name.
     LinkBegun(EntryName),
-    /// That link has succeeded or failed.
+    /// The link has succeeded or failed.
     LinkEnded,
     /// The open that the file was reserved for has arrived.
     Claimed,
-    /// It is taken for a temporary file.
+    /// The file's name and flags mark it as a temporary file.
     Temporary,
     /// One more open for writing.
     Joined(Process, Flags),
@@ -272,15 +270,15 @@ pub(crate) enum Event {
     /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
     Touched,
     Truncated(Truncation),
-    /// Its writer has given it this length, with ftruncate or fallocate.
+    /// The writer has set this length, with ftruncate or fallocate.
     Sized(u64),
-    /// A process that cannot see it has tried to unlink its name.
+    /// A process from which the file is hidden has tried to unlink its name.
     GivenUp,
-    /// An on-access scanner has opened it, or is expected to.
+    /// An on-access scanner has opened the file, or is expected to.
     Scanned,
-    /// Its inode has more than one staged value.
+    /// More than one staged value is written through the file's inode.
     Crowded,
-    /// The kernel has read pages of its inode for a map that may be its own.
+    /// The kernel has read pages of the file's inode, possibly for the writer's memory map.
     Mapped,
     Wrote(Process),
     GivenTo(Process),
@@ -313,7 +311,7 @@ pub(crate) enum Action {
     Discard,
     /// Keep the handle until the deferred value is published or discarded.
     Keep,
-    /// End the writing of a value that is published or discarded already.
+    /// The value is already published or discarded, so only the cleanup after its last handle remains.
     Finish,
 }
 
@@ -363,49 +361,49 @@ impl Write {
         }
     }
 
-    /// Whether it is neither published nor discarded.
+    /// Whether the value is neither published nor discarded.
     pub(crate) fn is_staged(&self) -> bool {
         self.is_unnamed() || self.is_staged_under_name()
     }
 
-    /// Whether it is closed and waits for its rename.
+    /// Whether the file is closed and waits for its rename.
     pub(crate) fn is_deferred(&self) -> bool {
         self.phase == Phase::Deferred
     }
 
-    /// Whether it is a temporary file that has one handle and needs no sync.
+    /// Whether the publication may wait for a rename: the file is temporary, has one handle and needs no sync.
     pub(crate) fn may_be_deferred(&self) -> bool {
         let is_alone = self.handles == 1 && self.sharing == Sharing::Alone && !self.is_crowded;
         self.is_temporary && self.phase == Phase::Staged && is_alone && !self.is_synced
     }
 
-    /// Whether it is staged for a name, so that a close or a sync can publish it.
+    /// Whether the value is staged for a name, so that a close or a sync can publish it.
     pub(crate) fn is_staged_under_name(&self) -> bool {
         matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
     }
 
-    /// Whether it is from O_TMPFILE, and no link has published it yet.
+    /// Whether the file is from O_TMPFILE, and no link has published it yet.
     pub(crate) fn is_unnamed(&self) -> bool {
         matches!(self.phase, Phase::Unnamed | Phase::Linking)
     }
 
-    /// Whether it is written through the inode of the old value.
+    /// Whether the value is written through the old value's inode.
     pub(crate) fn shares_inode(&self) -> bool {
         matches!(self.inode, InodeUse::Shared { .. })
     }
 
-    /// Whether a handle can still write it.
+    /// Whether a handle can still write the value.
     pub(crate) fn is_open(&self) -> bool {
         self.handles > 0
     }
 
-    /// Whether it stays staged only while its inode is open: a killed writer has left it empty and it may be locked, or it is unnamed
-    /// and may be linked through a reader's descriptor.
+    /// Whether the value has no writer, and stays staged only while its inode is open. Either a killed writer left it empty
+    /// and another process may have locked it, or it is unnamed and may be linked through a reader's descriptor.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.is_staged() && !self.is_open() && self.last_close == LastClose::NotInSight
     }
 
-    /// An inode has one page cache. The kernel drops or misdirects the changed pages of one value when another is resized or mapped.
+    /// Whether mapped writes may be lost: values on one inode share a page cache, so resizing or mapping one harms another.
     pub(crate) fn may_have_lost_pages(&self) -> bool {
         self.is_staged() && self.is_mapped && self.is_crowded
     }
@@ -415,7 +413,7 @@ impl Write {
         process != Process::UNKNOWN && process.is_among(&self.openers)
     }
 
-    /// Whether another thread can still join it: no close has seen data, which it may be publishing.
+    /// Whether another thread can still join the write. It cannot once a close has seen data, which it may be publishing.
     pub(crate) fn is_shareable(&self) -> bool {
         self.is_staged() && self.is_open() && self.flushed_bytes.is_none_or(|bytes| bytes == 0)
     }
@@ -463,7 +461,7 @@ impl Write {
             Event::Renamed(name) => self.name = name,
             Event::Deferred if !self.may_be_deferred() => return Action::Refuse,
             Event::Deferred => self.phase = Phase::Deferred,
-            // The close that was deferred would have published it, whatever has happened since.
+            // The deferred close would have published the value, so any later FLUSH does, whatever has happened since.
             Event::Flushed(_) if self.is_deferred() => return Action::Publish,
             Event::Flushed(flush) if self.is_staged() => return self.flush(flush),
             Event::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
@@ -504,7 +502,7 @@ impl Write {
         Action::Nothing
     }
 
-    /// "When a value is published" in docs/semantics.md.
+    /// Decides whether a FLUSH publishes the value. See "When a value is published" in docs/semantics.md.
     fn flush(&mut self, flush: Flush) -> Action {
         let is_opener = self.is_opener(flush.process);
         let has_written = flush.process.is_among(&self.heirs);
@@ -544,7 +542,7 @@ impl Write {
         Action::Nothing
     }
 
-    /// Whether the closer is a command that a shell redirected into the file, and that ends the normal way for `tail -f` or a logger.
+    /// Whether the closer is a command with the file as a shell redirection, stopped by a signal as `tail -f` normally is.
     fn is_stopped_redirection(&self, flush: &Flush) -> bool {
         let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
         let is_another_program = command.name != shell.program.name;
@@ -560,7 +558,7 @@ impl Write {
         let Release { opened_by, content, is_opener_killed, is_inode_in_use } = release;
         self.unclosed_threads.retain(|thread| *thread != opened_by);
         let is_empty = content.size_bytes == 0;
-        // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it: a kill has broken its open off.
+        // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it. So its opener died in open(2).
         let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
         if self.flushed_bytes != Some(content.size_bytes) && is_opener_killed.unwrap_or(is_unopened) {
             self.kill = Some(Kill { content, is_of_helpers: false });
@@ -586,7 +584,7 @@ impl Write {
         }
     }
 
-    /// "Killed writers" in docs/semantics.md.
+    /// Whether the value is published although a writer was killed. See "Killed writers" in docs/semantics.md.
     fn survives_kill(&self, content: Content) -> bool {
         match self.sharing {
             _ if self.intent == Intent::Journal => true,
@@ -642,7 +640,7 @@ pub(super) mod tests {
         Event::Released(Release { content, is_opener_killed, ..Release::default() })
     }
 
-    /// Runs the events and then releases every handle; the first action that decides the value.
+    /// Applies the events and then releases every handle. Returns the first action that decides the value.
     fn outcome(flags: i32, events: Vec<Event>) -> Action {
         let mut write = created(flags);
         let mut content = Content::default();

@@ -14,12 +14,12 @@ use super::state::{Action, Event, Write};
 use crate::store::NodeId;
 use crate::sync::{Condvar, Mutex, MutexGuard};
 
-/// The writes by the node that each becomes. `F` holds the resources of one, and removes it when dropped.
+/// All writes, by their node. `F` holds the resources of one write, and removes that write when it is dropped.
 ///
 /// The lock is never held during I/O, and no `F` is dropped under it.
 pub(crate) struct WriteTable<F> {
     inner: Mutex<Inner<F>>,
-    /// A write has left its name, or a name was unlocked.
+    /// Signalled when a write is no longer staged under its name, or a name is unlocked.
     changed: Condvar,
 }
 
@@ -27,9 +27,9 @@ tables!(WriteTable<F> { inner });
 
 struct Inner<F> {
     writes: HashMap<NodeId, Row<F>>,
-    /// Staged writes, oldest first.
+    /// The nodes of the staged writes under each name, oldest first.
     by_name: BTreeMap<EntryName, Vec<NodeId>>,
-    /// Overwrites by the node that they replace, until they are dropped.
+    /// For each overwritten node, the nodes of its overwrites. They stay listed until their `F` is dropped.
     by_old: BTreeMap<NodeId, Vec<NodeId>>,
     /// Locked names, each with the write that the lock's holder publishes itself.
     locked: HashMap<EntryName, Option<NodeId>>,
@@ -42,7 +42,7 @@ struct Row<F> {
     file: Weak<F>,
 }
 
-/// Locked names.
+/// Unlocks its names when it is dropped.
 pub(crate) struct NameGuard<'a, F>(&'a WriteTable<F>, &'a [&'a EntryName]);
 
 impl<F> Drop for NameGuard<'_, F> {
@@ -52,7 +52,7 @@ impl<F> Drop for NameGuard<'_, F> {
     }
 }
 
-/// Removes a node from an index; whether it was there.
+/// Removes a node from an index, and returns whether it was there.
 fn unlist<K: Ord>(index: &mut BTreeMap<K, Vec<NodeId>>, key: &K, node: NodeId) -> bool {
     let Some(nodes) = index.get_mut(key) else { return false };
     let was_listed = nodes.extract_if(.., |other| *other == node).count() > 0;
@@ -139,7 +139,7 @@ impl<F> WriteTable<F> {
         rows.filter(|row| filter(&row.write)).filter_map(|row| row.file.upgrade()).collect()
     }
 
-    /// Waits until none of these is staged, at most `wait`; whether that came.
+    /// Waits up to `wait` until none of `nodes` is staged. Returns `false` on a timeout.
     pub(crate) fn wait_for(&self, nodes: &[NodeId], wait: Duration) -> bool {
         let deadline = Instant::now() + wait;
         let mut inner = self.inner.lock();
@@ -151,7 +151,7 @@ impl<F> WriteTable<F> {
         true
     }
 
-    /// Locks names, all at once. Meanwhile no publication under them begins but that of `own`.
+    /// Locks names, all at once. Meanwhile only the write `own` can begin a publication under them.
     pub(crate) fn lock<'a>(&'a self, names: &'a [&'a EntryName], own: Option<NodeId>) -> NameGuard<'a, F> {
         let mut inner = self.inner.lock();
         while names.iter().any(|name| inner.locked.contains_key(*name)) {
@@ -161,7 +161,7 @@ impl<F> WriteTable<F> {
         NameGuard(self, names)
     }
 
-    /// Locks the `value` of a write for its publication, once its name is not locked against that.
+    /// Locks the `value` of a write for its publication. Waits while another request has locked the write's name.
     pub(crate) fn lock_to_publish<'a, T>(&self, node: NodeId, value: &'a Mutex<T>) -> MutexGuard<'a, T> {
         loop {
             let value = value.lock();

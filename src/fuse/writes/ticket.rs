@@ -1,7 +1,8 @@
 //! Which requests belong to the retry of a system call.
 //!
-//! The kernel answers ESTALE by walking the path again, once a call. No request says which call it is part of, and some calls (fstat)
-//! are not retried. So a ticket is kept for the thread, and is dropped at the first request that the retry would not send.
+//! After ESTALE, the kernel walks the path again, once for each system call. No request says which call it is part of, and
+//! some calls (fstat) are not retried. So the daemon keeps a *ticket* for the thread, and drops it at the first request
+//! that the retry would not send.
 
 use super::{EntryName, Flags};
 use crate::store::{NOWHERE, NodeId};
@@ -20,7 +21,7 @@ pub(crate) enum Call {
 /// How a request has reached its inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Arrival {
-    /// It is no retry.
+    /// The request is not part of a retry.
     First,
     /// Retried without a lookup, so the call names a descriptor (`/dev/fd/N`).
     ByDescriptor,
@@ -37,14 +38,14 @@ pub(crate) enum Arrival {
 enum Walk {
     NotStarted,
     UnderWay,
-    /// It has reached a regular file, or nothing.
+    /// The walk has ended at the name `at`, where it found a regular file or nothing.
     Ended {
         at: EntryName,
         found: Option<NodeId>,
     },
 }
 
-/// A request that was answered with ESTALE.
+/// Remembers a thread's request that was answered with ESTALE, in order to recognise the kernel's retry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Ticket {
     pub(crate) call: Call,
@@ -63,7 +64,7 @@ impl Ticket {
 
     /// Whether a request about `inode`, last called `name`, can be part of the retry.
     pub(crate) fn covers(&self, call: Call, inode: NodeId, name: Option<&EntryName>) -> bool {
-        // An inspection may have been the permission check of this call. Then the retry has come by the same name, or by none.
+        // A refused `Inspect` may have been this call's permission check. The retry then passes the same name, or none.
         let was_its_walk =
             self.call == Call::Inspect && (self.has_passed_name || self.walk == Walk::NotStarted);
         let is_destination = match &self.walk {
@@ -97,7 +98,7 @@ impl Ticket {
         }
     }
 
-    /// Records a LOOKUP; whether it can be part of the retry. The last name may be asked twice: once to revalidate its entry.
+    /// Records a LOOKUP, and returns whether it can be part of the retry. A revalidation may look the last name up twice.
     pub(crate) fn look_up(&mut self, name: &EntryName) -> bool {
         let is_covered = !matches!(&self.walk, Walk::Ended { at, .. } if at != name);
         self.has_passed_name |= self.name.as_ref() == Some(name);
