@@ -24,7 +24,7 @@ thread_local! {
     static LIMITS: RefCell<Vec<(usize, Limit)>> = const { RefCell::new(Vec::new()) };
 }
 
-fn under<T>(limit: Limit, run: impl FnOnce() -> Result<T>) -> Result<T> {
+fn run_under_limit<T>(limit: Limit, run: impl FnOnce() -> Result<T>) -> Result<T> {
     let entry = (turn(), limit);
     LIMITS.with_borrow_mut(|limits| limits.push(entry));
     let done = run();
@@ -40,12 +40,12 @@ fn is_under(limit: Limit) -> bool {
 
 /// Runs `run`, which fails with [`Kind::WouldWait`] if it would have to read the disk or wait for a lock.
 pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    under(Limit::InMemory, run)
+    run_under_limit(Limit::InMemory, run)
 }
 
 /// Runs a change of metadata, which fails with [`Kind::WouldWait`] if it would need an eviction, a sync or a copy.
 pub(crate) fn briefly<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    under(Limit::Brief, run)
+    run_under_limit(Limit::Brief, run)
 }
 
 /// Whether this thread is inside [`at_once`].

@@ -99,7 +99,7 @@ fn control(bytes: &[u8]) {
 /// Fuzzes the coordinator's settings, as a file and as an option. No message may depend on the password.
 fn coordinator(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    let said = |text: &str| {
+    let outcome = |text: &str| {
         let mut words = CoordinatorWords::default();
         let read = words.add_file(text);
         read.and_then(|()| words.coordinator()).map_or_else(|e| e.to_string(), |made| format!("{made:?}"))
@@ -110,7 +110,7 @@ fn coordinator(bytes: &[u8]) {
         }
         _ => line.to_owned(),
     };
-    assert_eq!(said(text), said(&text.split('\n').map(other).collect::<Vec<_>>().join("\n")));
+    assert_eq!(outcome(text), outcome(&text.split('\n').map(other).collect::<Vec<_>>().join("\n")));
     drop(text.parse::<CoordinatorWords>().and_then(|words| words.coordinator()));
 }
 
@@ -137,7 +137,7 @@ mod tests {
     use crate::random::Random;
 
     /// How many mutated seeds the test gives a target. `options` is slow: it builds the whole tree of commands each time.
-    fn copies(target: &str) -> usize {
+    fn mutation_count(target: &str) -> usize {
         if target == "options" { 500 } else { 10_000 }
     }
 
@@ -151,7 +151,7 @@ mod tests {
     }
 
     /// A copy of a seed with a few changes, as a fuzzer makes them.
-    fn changed(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
+    fn mutated(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
         let mut bytes = seeds[random.below(seeds.len())].clone();
         for _ in 0..1 + random.below(6) {
             let at = random.below(bytes.len() + 1);
@@ -195,8 +195,8 @@ mod tests {
             let seeds = seeds_of(name);
             let mut random = Random(seed);
             seeds.iter().for_each(|seed| stands(seed));
-            for _ in 0..copies(name) {
-                stands(&changed(&seeds, &mut random));
+            for _ in 0..mutation_count(name) {
+                stands(&mutated(&seeds, &mut random));
             }
         }
     }

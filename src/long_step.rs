@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 /// How often a long step logs its progress.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// How often the listener is told of progress. Work that ends sooner is not reported.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const NOTIFY_EVERY: Duration = Duration::from_millis(500);
 /// How long a step counts as advancing after its last item.
 const ADVANCING_FOR: Duration = Duration::from_secs(3);
 
@@ -60,10 +60,10 @@ pub(crate) enum Phase {
 }
 
 /// A phase, and the name of its tenant if the step works on a single tenant.
-type Work = (Phase, Option<Arc<str>>);
+type PhaseAndTenant = (Phase, Option<Arc<str>>);
 
 /// When each piece of work last advanced, and to what count.
-static LATEST: Mutex<BTreeMap<Work, (Instant, u64)>> = Mutex::new(BTreeMap::new());
+static LATEST_PROGRESS: Mutex<BTreeMap<PhaseAndTenant, (Instant, u64)>> = Mutex::new(BTreeMap::new());
 static LISTENER: Mutex<Option<Listener>> = Mutex::new(None);
 
 impl Phase {
@@ -109,7 +109,7 @@ impl LongStep {
 
     /// Begins a step of one tenant's removal.
     pub(crate) fn begin_for(phase: Phase, tenant: &str) -> LongStep {
-        LATEST.lock().retain(|_, (at, _)| at.elapsed() < ADVANCING_FOR);
+        LATEST_PROGRESS.lock().retain(|_, (at, _)| at.elapsed() < ADVANCING_FOR);
         LongStep { tenant: Some(tenant.into()), ..LongStep::begin(phase) }
     }
 
@@ -117,7 +117,7 @@ impl LongStep {
     pub(crate) fn advance(&self, items: usize) {
         let count = self.count.fetch_add(items as u64, Ordering::Relaxed) + items as u64;
         let now = Instant::now();
-        if let Some(mut latest) = LATEST.try_lock() {
+        if let Some(mut latest) = LATEST_PROGRESS.try_lock() {
             latest.insert((self.phase, self.tenant.clone()), (now, count));
         }
         let seconds = now.duration_since(self.began).as_secs();
@@ -128,7 +128,7 @@ impl LongStep {
         if let Some(Some(listener)) = LISTENER.try_lock().as_deref_mut()
             && now >= listener.due
         {
-            listener.due = now + TELL_EVERY;
+            listener.due = now + NOTIFY_EVERY;
             (listener.hear)(self.phase.name(), count);
         }
     }
@@ -153,7 +153,7 @@ impl Advancing {
 }
 
 pub(crate) fn advancing() -> Vec<Advancing> {
-    let latest = LATEST.lock();
+    let latest = LATEST_PROGRESS.lock();
     let recent = latest.iter().filter(|(_, (at, _))| at.elapsed() < ADVANCING_FOR);
     recent
         .map(|((phase, tenant), (_, count))| Advancing {
@@ -165,15 +165,15 @@ pub(crate) fn advancing() -> Vec<Advancing> {
 }
 
 struct Listener {
-    hear: Box<Hear>,
+    hear: Box<ProgressCallback>,
     due: Instant,
 }
 
-type Hear = dyn FnMut(&str, u64) + Send;
+type ProgressCallback = dyn FnMut(&str, u64) + Send;
 
 /// Calls `hear` with the phase and count of any step that advances, on that step's thread, until the result is dropped.
 pub(crate) fn listen(hear: impl FnMut(&str, u64) + Send + 'static) -> Listening {
-    *LISTENER.lock() = Some(Listener { hear: Box::new(hear), due: Instant::now() + TELL_EVERY });
+    *LISTENER.lock() = Some(Listener { hear: Box::new(hear), due: Instant::now() + NOTIFY_EVERY });
     Listening(())
 }
 

@@ -31,7 +31,7 @@ macro_rules! stall {
 macro_rules! call {
     ($name:literal) => {
         #[cfg(feature = "failpoints")]
-        $crate::step::called($name)?;
+        $crate::step::run_call_hook($name)?;
     };
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn at_calls(at_calls: Option<AtCalls>) -> Option<AtCalls> {
 }
 
 #[cfg(feature = "failpoints")]
-pub(crate) fn called(name: &'static str) -> crate::Result<()> {
+pub(crate) fn run_call_hook(name: &'static str) -> crate::Result<()> {
     // The hook is taken out while it runs, so that its own disk calls do not invoke it.
     let Some(mut at_calls) = AT_CALLS.take() else { return Ok(()) };
     let errno = at_calls(name);

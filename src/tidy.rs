@@ -184,7 +184,7 @@ fn the_store_has_its_methods_in_one_file() {
 }
 
 /// The backquoted words in each cell of a Markdown table's row.
-fn quoted(line: &str) -> impl Iterator<Item = Vec<&str>> {
+fn backquoted_words(line: &str) -> impl Iterator<Item = Vec<&str>> {
     line.split(" | ").map(|cell| cell.split('`').skip(1).step_by(2).collect())
 }
 
@@ -233,7 +233,7 @@ fn check_matrix(matrix: &str) -> (usize, usize, BTreeMap<String, usize>) {
     for (line, number) in text.lines().zip(1..).filter(|(line, _)| line.starts_with("| ")) {
         let at = format!("{matrix}:{number}");
         let mut tests_of_line = 0;
-        for cell in quoted(line) {
+        for cell in backquoted_words(line) {
             let mut file: Option<String> = None;
             for word in cell {
                 if word.starts_with("src/") {

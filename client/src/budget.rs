@@ -7,13 +7,13 @@ use parking_lot::{Condvar, Mutex};
 pub(crate) struct Budget {
     max_values: usize,
     max_bytes: usize,
-    used: Mutex<Used>,
+    used: Mutex<InFlight>,
     released: Condvar,
     begun: Condvar,
 }
 
 #[derive(Default)]
-struct Used {
+struct InFlight {
     bytes: usize,
     loads: usize,
     puts: usize,
@@ -38,7 +38,7 @@ impl Budget {
         }
     }
 
-    fn fits(&self, used: &Used, bytes: usize) -> bool {
+    fn fits(&self, used: &InFlight, bytes: usize) -> bool {
         used.loads + used.puts - used.written < self.max_values && used.bytes + bytes <= self.max_bytes
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::buffer::{Buffer, Shape};
+use crate::buffer::{Buffer, BufferShape};
 use crate::directory::Directory;
 use crate::drive::Drive;
 use crate::drives::Drives;
@@ -19,7 +19,7 @@ use crate::job::{Completion, Entry, Job, Report};
 use crate::mailbox::Mailbox;
 use crate::name;
 use crate::options::Options;
-use crate::plan::Kind;
+use crate::plan::JobKind;
 use crate::pool::spawn;
 use crate::removal::{self, ClearOptions};
 use crate::request::Operation;
@@ -29,7 +29,7 @@ use crate::watchdog::Watchdog;
 const MAX_DEPTH: usize = 1024;
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a call that blocks waits for a daemon before it goes on without its answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DAEMON_WAIT: Duration = Duration::from_secs(2);
 
 /// Ids are unique in the process, so that the jobs of several caches can share a table.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -65,7 +65,7 @@ impl<B: Buffer> Cache<B> {
             completed: Arc::new(Mailbox::new()?),
             counters: Arc::default(),
             feed,
-            patience: PATIENCE.min(options.timeout),
+            patience: DAEMON_WAIT.min(options.timeout),
         };
         let watchdog = Arc::clone(&cache.watchdog);
         let timeout = options.timeout;
@@ -214,13 +214,13 @@ impl<B: Buffer> Cache<B> {
         deliver: impl FnOnce(Report<B>) + Send + 'static,
     ) -> Result<u64> {
         let (kind, buffers) = operation.split();
-        if matches!(kind, Kind::Put | Kind::Get) && buffers.len() != keys.len() {
+        if matches!(kind, JobKind::Put | JobKind::Get) && buffers.len() != keys.len() {
             return Err(invalid(format!("there are {} keys but {} buffers", keys.len(), buffers.len())));
         }
         let entry = |(index, key): (usize, &str)| {
             Ok(Entry {
                 name: name::encode(key)?,
-                shape: buffers.get(index).map(Shape::of).unwrap_or_default(),
+                shape: buffers.get(index).map(BufferShape::of).unwrap_or_default(),
             })
         };
         let entries = keys.iter().map(AsRef::as_ref).enumerate().map(entry).collect::<Result<_>>()?;

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use crate::facts::Facts;
+use crate::facts::FileFacts;
 
 /// At this many keys the list is emptied. A key that is forgotten costs one more failed get.
 const MAX_KEYS: usize = 1 << 16;
@@ -18,10 +18,10 @@ pub(crate) enum Flaw {
 }
 
 #[derive(Default)]
-pub(crate) struct Damage(Mutex<HashMap<String, (Facts, Flaw)>>);
+pub(crate) struct Damage(Mutex<HashMap<String, (FileFacts, Flaw)>>);
 
 impl Damage {
-    pub(crate) fn add(&self, name: &str, file: &Facts, flaw: Flaw) {
+    pub(crate) fn add(&self, name: &str, file: &FileFacts, flaw: Flaw) {
         let mut keys = self.0.lock();
         if keys.len() >= MAX_KEYS {
             keys.clear();
@@ -37,7 +37,7 @@ impl Damage {
         self.0.lock().contains_key(name)
     }
 
-    pub(crate) fn flaw(&self, name: &str, file: &Facts) -> Option<Flaw> {
+    pub(crate) fn flaw(&self, name: &str, file: &FileFacts) -> Option<Flaw> {
         self.0.lock().get(name).filter(|(known, _)| known == file).map(|&(_, flaw)| flaw)
     }
 }

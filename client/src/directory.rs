@@ -83,13 +83,13 @@ impl Directory {
             Err(e) if is_disconnect(&e) => {}
             Err(e) => {
                 self.was_unusable.store(true, Ordering::Relaxed);
-                return Err(self.unusable(e));
+                return Err(self.unusable_error(e));
             }
         }
         Ok(())
     }
 
-    fn unusable(&self, error: Error) -> Error {
+    fn unusable_error(&self, error: Error) -> Error {
         if error.kind() != ErrorKind::NotFound {
             return cannot("use", &self.path, error);
         }
@@ -133,7 +133,7 @@ impl Directory {
         if let Some(tenant) = self.tenant.get() {
             return Ok(Some(tenant));
         }
-        match self.find_tenant().map_err(|e| self.unusable(e))? {
+        match self.find_tenant().map_err(|e| self.unusable_error(e))? {
             Some(tenant) => Ok(Some(self.tenant.get_or_init(|| tenant))),
             None if self.may_be_plain.load(Ordering::Relaxed) => Ok(None),
             None => Err(Error::new(ErrorKind::NotConnected, format!("{:?} is not mounted", self.path))),
@@ -198,7 +198,7 @@ impl Directory {
             None => is_fuse(&self.path).map(drop).map_err(|e| cannot("reach", &self.path, e)),
             Some(tenant) => match is_fuse(&tenant.root) {
                 Ok(true) => Ok(()),
-                Ok(false) => Err(tenant.gone()),
+                Ok(false) => Err(tenant.gone_error()),
                 Err(e) => Err(tenant.explain("reach", &tenant.root, e)),
             },
         }
@@ -284,10 +284,10 @@ impl Tenant {
     }
 
     fn explain(&self, action: &str, path: &Path, error: Error) -> Error {
-        if error.kind() == ErrorKind::NotFound { self.gone() } else { cannot(action, path, error) }
+        if error.kind() == ErrorKind::NotFound { self.gone_error() } else { cannot(action, path, error) }
     }
 
-    fn gone(&self) -> Error {
+    fn gone_error(&self) -> Error {
         Error::new(
             ErrorKind::NotConnected,
             format!("{:?} is not mounted, or its tenant was deleted", self.root),

@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 
 use crate::borrow::Borrower;
 use crate::budget::Budget;
-use crate::buffer::Shape;
+use crate::buffer::BufferShape;
 use crate::damage::Damage;
 use crate::directory::Directory;
 use crate::error::{cannot, errno};
 use crate::feed::{Event, Feed};
-use crate::health::{Call, Condition, Health};
+use crate::health::{CallKind, Condition, Health};
 use crate::job::Key;
 use crate::name;
 use crate::options::Options;
-use crate::placement::Site;
+use crate::placement::DriveSite;
 use crate::plan::Answer;
 use crate::pool::Pool;
 use crate::stats::DriveCounters;
@@ -82,7 +82,7 @@ impl Drive {
 
     /// Checks the directory, opens its feed and reads its status.
     pub(crate) fn connect(&self) -> Result<()> {
-        let connected = self.health.watch(Call::Metadata, || {
+        let connected = self.health.watch(CallKind::Metadata, || {
             let checked = self.directory.check();
             let followed =
                 self.feed.as_ref().map_or(Ok(()), |feed| feed.follow(&self.directory, &self.warnings));
@@ -115,10 +115,10 @@ impl Drive {
         condition
     }
 
-    pub(crate) fn site(&self) -> Site {
+    pub(crate) fn site(&self) -> DriveSite {
         let (identity, weight) =
             self.status.last_known().map_or((0, 0), |status| (status.identity, status.size));
-        Site { identity, weight, is_ready: self.health.condition() == Condition::Ready }
+        DriveSite { identity, weight, is_ready: self.health.condition() == Condition::Ready }
     }
 
     /// Fails if the daemon is dead or the mount is gone, either of which a lookup may report as a missing name.
@@ -127,7 +127,7 @@ impl Drive {
         self.health.probe(|| self.directory.probe())
     }
 
-    pub(crate) fn uses_direct(&self, shape: Shape) -> bool {
+    pub(crate) fn uses_direct(&self, shape: BufferShape) -> bool {
         shape.is_aligned && self.allows_direct.load(Ordering::Relaxed)
     }
 
@@ -149,10 +149,10 @@ impl Drive {
         true
     }
 
-    pub(crate) fn count_transfer(&self, call: Call, length: usize, is_direct: bool) {
+    pub(crate) fn count_transfer(&self, call: CallKind, length: usize, is_direct: bool) {
         self.health.transferred();
         let mut counters = self.counters.lock();
-        *if call == Call::Read { &mut counters.read_bytes } else { &mut counters.written_bytes } +=
+        *if call == CallKind::Read { &mut counters.read_bytes } else { &mut counters.written_bytes } +=
             length as u64;
         counters.direct_bytes += if is_direct { length as u64 } else { 0 };
     }

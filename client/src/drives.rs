@@ -17,7 +17,7 @@ use crate::buffer::Buffer;
 use crate::drive::Drive;
 use crate::health::Condition;
 use crate::job::{Dispatch, Key};
-use crate::placement::{Hints, Site, separate_copies};
+use crate::placement::{Hints, DriveSite, separate_copies};
 use crate::plan::Step;
 use crate::put::PutQueue;
 use crate::{load, lookup, touch};
@@ -35,8 +35,8 @@ impl<B: Buffer> Drives<B> {
 }
 
 impl<B: Buffer> Dispatch<B> for Drives<B> {
-    fn sites(&self) -> Vec<Site> {
-        let mut sites: Vec<Site> = self.all.iter().map(|(drive, _)| drive.site()).collect();
+    fn sites(&self) -> Vec<DriveSite> {
+        let mut sites: Vec<DriveSite> = self.all.iter().map(|(drive, _)| drive.site()).collect();
         separate_copies(&mut sites, |index| self.all[index].0.directory.path());
         sites
     }

@@ -8,15 +8,15 @@ use rustix::io::Errno;
 
 /// An error message that keeps the errno of its cause.
 #[derive(Debug)]
-struct Explained(String, Option<Errno>);
+struct ExplainedError(String, Option<Errno>);
 
-impl fmt::Display for Explained {
+impl fmt::Display for ExplainedError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Explained {}
+impl std::error::Error for ExplainedError {}
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message.into())
@@ -32,15 +32,15 @@ pub(crate) fn cannot(action: &str, path: &Path, error: impl Into<Error>) -> Erro
         Some(Errno::MFILE) => "; raise this process's limit of open files, or lower depth",
         _ => "",
     };
-    Error::new(error.kind(), Explained(format!("cannot {action} {path:?}: {error}{cause}"), errno(&error)))
+    Error::new(error.kind(), ExplainedError(format!("cannot {action} {path:?}: {error}{cause}"), errno(&error)))
 }
 
 pub(crate) fn copy(error: &Error) -> Error {
-    Error::new(error.kind(), Explained(error.to_string(), errno(error)))
+    Error::new(error.kind(), ExplainedError(error.to_string(), errno(error)))
 }
 
 pub(crate) fn errno(error: &Error) -> Option<Errno> {
-    Errno::from_io_error(error).or_else(|| error.get_ref()?.downcast_ref::<Explained>()?.1)
+    Errno::from_io_error(error).or_else(|| error.get_ref()?.downcast_ref::<ExplainedError>()?.1)
 }
 
 pub(crate) fn is_disconnect(error: &Error) -> bool {

@@ -47,17 +47,17 @@ pub enum Event {
 }
 
 #[derive(Default, Clone)]
-pub(crate) struct Feed(Arc<Shared>);
+pub(crate) struct Feed(Arc<SharedFeed>);
 
 #[derive(Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedFeed {
+    state: Mutex<FeedState>,
     /// Signals that the feed is closed or a reader has ended.
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct FeedState {
     queue: Vec<Event>,
     readers: usize,
     is_closed: bool,
@@ -68,7 +68,7 @@ impl Feed {
     pub(crate) fn follow(&self, directory: &Arc<Directory>, warnings: &Arc<Warnings>) -> Result<()> {
         self.0.state.lock().readers += 1;
         let reader =
-            Reader { directory: Arc::clone(directory), warnings: Arc::clone(warnings), feed: self.clone() };
+            EventReader { directory: Arc::clone(directory), warnings: Arc::clone(warnings), feed: self.clone() };
         let file = reader.open();
         spawn("fencefs-events", move || reader.run(file))
     }
@@ -102,20 +102,20 @@ impl Feed {
     }
 }
 
-struct Reader {
+struct EventReader {
     directory: Arc<Directory>,
     warnings: Arc<Warnings>,
     feed: Feed,
 }
 
-impl Drop for Reader {
+impl Drop for EventReader {
     fn drop(&mut self) {
         self.feed.0.state.lock().readers -= 1;
         self.feed.0.changed.notify_all();
     }
 }
 
-impl Reader {
+impl EventReader {
     fn open(&self) -> Option<File> {
         let path = self.directory.tenant().ok()??.virtual_file("events");
         let opened =

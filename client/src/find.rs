@@ -31,7 +31,7 @@ struct Argument {
 }
 
 /// Whether a key has a time to live, or why it was not found.
-pub(crate) type Found = rustix::io::Result<bool>;
+pub(crate) type FindResult = rustix::io::Result<bool>;
 
 /// Makes the find ioctl in a tenant. Its calls fail as a whole if the daemon is too old or a sandbox forbids the ioctl.
 pub(crate) struct Finder<'a> {
@@ -49,21 +49,21 @@ impl<'a> Finder<'a> {
     }
 
     /// Finds as many of the first `names` as one call takes: at least one, unless there are none.
-    pub(crate) fn find<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<Found>> {
+    pub(crate) fn find<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<FindResult>> {
         self.call(names, 0)
     }
 
     /// Like [`Finder::find`], and counts a use of each key that the caller may read.
-    pub(crate) fn count_uses<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<Found>> {
+    pub(crate) fn count_uses<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<FindResult>> {
         self.call(names, FLAG_USE)
     }
 
     /// Counts a use of a key, which needs only read permission.
-    pub(crate) fn count_use(&self, name: &str) -> Result<Found> {
+    pub(crate) fn count_use(&self, name: &str) -> Result<FindResult> {
         Ok(self.count_uses([name].into_iter())?.pop().unwrap_or(Err(Errno::NOENT)))
     }
 
-    fn call<'n>(&self, names: impl Iterator<Item = &'n str>, flags: u32) -> Result<Vec<Found>> {
+    fn call<'n>(&self, names: impl Iterator<Item = &'n str>, flags: u32) -> Result<Vec<FindResult>> {
         call::<FIND>(&self.by_key, names.map(|name| self.prefix.join(name)), flags, 0)
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn call<const OPCODE: Opcode>(
     keys: impl Iterator<Item = impl AsRef<Path>>,
     flags: u32,
     channel: u64,
-) -> Result<Vec<Found>> {
+) -> Result<Vec<FindResult>> {
     let errors = [0; MAX_KEYS];
     let mut argument = Argument {
         version: 1,

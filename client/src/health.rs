@@ -18,7 +18,7 @@ const FAILING_STREAK: u32 = 3;
 
 /// The kinds of system calls. Each is watched separately, because caches answer some kinds while the disk hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Call {
+pub(crate) enum CallKind {
     Metadata,
     Read,
     Write,
@@ -47,12 +47,12 @@ impl Condition {
 }
 
 #[derive(Default)]
-pub(crate) struct Health(Mutex<State>);
+pub(crate) struct Health(Mutex<HealthState>);
 
 #[derive(Default)]
-struct State {
+struct HealthState {
     now: u64,
-    running: [Running; 3],
+    running: [RunningCalls; 3],
     is_unreachable: bool,
     disk_errors: u32,
     last_disk_error: u64,
@@ -60,7 +60,7 @@ struct State {
 }
 
 #[derive(Default)]
-struct Running {
+struct RunningCalls {
     /// How many of the running calls began in each tick.
     begun: BTreeMap<u64, usize>,
     /// The tick in which a transfer last ended. A transfer may take any time as long as others keep ending.
@@ -73,7 +73,7 @@ impl Health {
     }
 
     /// Runs system calls on the drive, and records them as running, so that a hang is noticed.
-    pub(crate) fn watch<T>(&self, call: Call, run: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn watch<T>(&self, call: CallKind, run: impl FnOnce() -> Result<T>) -> Result<T> {
         let mut state = self.0.lock();
         let begun = state.now;
         *state.running[call as usize].begun.entry(begun).or_default() += 1;
@@ -84,7 +84,7 @@ impl Health {
         let running = &mut state.running[call as usize];
         running.begun.entry(begun).and_modify(|count| *count -= 1);
         running.begun.retain(|_, count| *count > 0);
-        if call != Call::Metadata {
+        if call != CallKind::Metadata {
             running.progress = now;
         }
         result
@@ -92,7 +92,7 @@ impl Health {
 
     /// Runs a call that only a live mount answers. Its result decides whether the drive is unreachable.
     pub(crate) fn probe<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
-        let result = self.watch(Call::Metadata, run);
+        let result = self.watch(CallKind::Metadata, run);
         let mut state = self.0.lock();
         state.is_unreachable = result.is_err();
         if let Err(e) = &result {
@@ -103,7 +103,7 @@ impl Health {
 
     /// Runs an ioctl that a live mount may refuse too. A success marks the drive reachable, and a failure changes nothing.
     pub(crate) fn ask<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.watch(Call::Metadata, run).inspect(|_| self.0.lock().is_unreachable = false)
+        self.watch(CallKind::Metadata, run).inspect(|_| self.0.lock().is_unreachable = false)
     }
 
     pub(crate) fn transferred(&self) {
@@ -128,7 +128,7 @@ impl Health {
         let state = self.0.lock();
         let is_old = |tick: u64| state.now - tick > u64::from(TICKS_PER_TIMEOUT);
         let is_stuck =
-            |calls: &Running| calls.begun.keys().next().is_some_and(|&tick| is_old(tick.max(calls.progress)));
+            |calls: &RunningCalls| calls.begun.keys().next().is_some_and(|&tick| is_old(tick.max(calls.progress)));
         if state.running.iter().any(is_stuck) {
             Condition::Stalled
         } else if state.is_unreachable {
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     /// The condition after a call has hung for a timeout, while calls of the kind `others` went on.
-    fn after_hang(hung: Call, others: Call) -> Condition {
+    fn after_hang(hung: CallKind, others: CallKind) -> Condition {
         let health = Health::default();
         let during = health.watch(hung, || {
             for _ in 0..=TICKS_PER_TIMEOUT {
@@ -162,10 +162,10 @@ mod tests {
 
     #[test]
     fn only_transfers_of_the_same_kind_excuse_a_slow_call() {
-        assert_eq!(after_hang(Call::Read, Call::Metadata), Condition::Stalled);
-        assert_eq!(after_hang(Call::Read, Call::Write), Condition::Stalled);
-        assert_eq!(after_hang(Call::Metadata, Call::Metadata), Condition::Stalled);
-        assert_eq!(after_hang(Call::Read, Call::Read), Condition::Ready);
+        assert_eq!(after_hang(CallKind::Read, CallKind::Metadata), Condition::Stalled);
+        assert_eq!(after_hang(CallKind::Read, CallKind::Write), Condition::Stalled);
+        assert_eq!(after_hang(CallKind::Metadata, CallKind::Metadata), Condition::Stalled);
+        assert_eq!(after_hang(CallKind::Read, CallKind::Read), Condition::Ready);
     }
 
     #[test]

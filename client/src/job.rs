@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::buffer::Shape;
+use crate::buffer::BufferShape;
 use crate::error::copy;
-use crate::placement::{Hints, Site, choose};
-use crate::plan::{Answer, Kind, Step};
+use crate::placement::{Hints, DriveSite, choose};
+use crate::plan::{Answer, JobKind, Step};
 use crate::status::Submission;
 
 /// The outcome of a job. The library no longer touches its buffers.
@@ -43,7 +43,7 @@ pub(crate) type Deliver<B> = Box<dyn FnOnce(Report<B>) + Send>;
 
 /// The drives, as a job sees them. No call waits for a drive.
 pub(crate) trait Dispatch<B>: Send + Sync {
-    fn sites(&self) -> Vec<Site>;
+    fn sites(&self) -> Vec<DriveSite>;
     fn hints(&self) -> &Hints;
     /// Starts `step` for `keys`, which is not empty, on a drive. Every key later gets an answer or is abandoned.
     fn dispatch(&self, drive: usize, step: Step, keys: Vec<Key<B>>);
@@ -51,19 +51,19 @@ pub(crate) trait Dispatch<B>: Send + Sync {
 
 pub(crate) struct Entry {
     pub(crate) name: String,
-    pub(crate) shape: Shape,
+    pub(crate) shape: BufferShape,
 }
 
 pub(crate) struct Job<B> {
     id: u64,
-    kind: Kind,
+    kind: JobKind,
     submission: Submission,
     entries: Vec<Entry>,
     drives: Arc<dyn Dispatch<B>>,
-    state: Mutex<State<B>>,
+    state: Mutex<JobState<B>>,
 }
 
-struct State<B> {
+struct JobState<B> {
     keys: Vec<KeyState<B>>,
     /// The number of rounds begun, and the number of answers that the current round still waits for.
     rounds: usize,
@@ -83,7 +83,7 @@ struct KeyState<B> {
 impl<B> Job<B> {
     pub(crate) fn new(
         id: u64,
-        kind: Kind,
+        kind: JobKind,
         entries: Vec<Entry>,
         buffers: Vec<B>,
         drives: Arc<dyn Dispatch<B>>,
@@ -94,7 +94,7 @@ impl<B> Job<B> {
         let key =
             |_| KeyState { answers: answers.clone(), buffer: buffers.next(), is_lent: false, error: None };
         let state =
-            State { keys: entries.iter().map(key).collect(), rounds: 0, pending: 0, deliver: Some(deliver) };
+            JobState { keys: entries.iter().map(key).collect(), rounds: 0, pending: 0, deliver: Some(deliver) };
         Arc::new(Job { id, kind, submission: Submission::now(), entries, drives, state: Mutex::new(state) })
     }
 
@@ -106,7 +106,7 @@ impl<B> Job<B> {
         let round = self.kind.round(state.rounds, sites.len());
         for (index, (entry, key)) in self.entries.iter().zip(&mut state.keys).enumerate() {
             if self.kind.is_decided(&key.answers) {
-                self.remember(entry, key);
+                self.update_hint(entry, key);
                 continue;
             }
             let candidates = (0..sites.len()).filter(|&drive| round.candidates.contains(&key.answers[drive]));
@@ -114,7 +114,7 @@ impl<B> Job<B> {
                 candidates.collect()
             } else {
                 // A put ignores the hint, because a new value belongs on its preferred drive.
-                let hint = self.drives.hints().get(&entry.name).filter(|_| self.kind != Kind::Put);
+                let hint = self.drives.hints().get(&entry.name).filter(|_| self.kind != JobKind::Put);
                 choose(&entry.name, &sites, &key.answers, hint, candidates).into_iter().collect()
             };
             for drive in asked {
@@ -137,9 +137,9 @@ impl<B> Job<B> {
         }
     }
 
-    fn remember(&self, entry: &Entry, key: &KeyState<B>) {
+    fn update_hint(&self, entry: &Entry, key: &KeyState<B>) {
         let has_key = |&answer: &Answer| self.kind.has_succeeded(&[answer]);
-        if !matches!(self.kind, Kind::Delete | Kind::BackgroundContains)
+        if !matches!(self.kind, JobKind::Delete | JobKind::BackgroundContains)
             && let Some(drive) = key.answers.iter().position(has_key)
         {
             self.drives.hints().set(&entry.name, drive);
@@ -207,11 +207,11 @@ impl<B> Key<B> {
         &self.job.entries[self.index].name
     }
 
-    pub(crate) fn shape(&self) -> Shape {
+    pub(crate) fn shape(&self) -> BufferShape {
         self.job.entries[self.index].shape
     }
 
-    pub(crate) fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> JobKind {
         self.job.kind
     }
 
@@ -269,8 +269,8 @@ mod tests {
     struct OneDrive(Sender<Vec<Key<u8>>>, Hints);
 
     impl Dispatch<u8> for OneDrive {
-        fn sites(&self) -> Vec<Site> {
-            vec![Site::default()]
+        fn sites(&self) -> Vec<DriveSite> {
+            vec![DriveSite::default()]
         }
 
         fn hints(&self) -> &Hints {
@@ -286,10 +286,10 @@ mod tests {
     fn an_abandoned_job_waits_for_a_lent_buffer_and_lends_no_other() {
         let (sender, done) = channel();
         let (drive, dispatched) = channel();
-        let entries = (0..2).map(|_| Entry { name: String::new(), shape: Shape::default() }).collect();
+        let entries = (0..2).map(|_| Entry { name: String::new(), shape: BufferShape::default() }).collect();
         let deliver = Box::new(move |report| sender.send(report).unwrap());
         let job =
-            Job::new(1, Kind::Get, entries, vec![0, 0], Arc::new(OneDrive(drive, Hints::new(1))), deliver);
+            Job::new(1, JobKind::Get, entries, vec![0, 0], Arc::new(OneDrive(drive, Hints::new(1))), deliver);
         job.advance();
         let keys = dispatched.try_recv().unwrap();
         let moved = keys[0].transfer(|buffer| {

@@ -15,24 +15,24 @@ use crate::buffer::{self, Buffer, read_into};
 use crate::damage::Flaw;
 use crate::drive::Drive;
 use crate::error::is_disk_error;
-use crate::facts::Facts;
-use crate::health::Call;
+use crate::facts::FileFacts;
+use crate::health::CallKind;
 use crate::job::{Key, abandoned};
 use crate::lookup::{look_ahead, metadata, on_file};
 use crate::plan::Answer;
-use crate::sweep::{Share, Sweep};
+use crate::sweep::{PoolShare, Sweep};
 
 const SLICE_KEYS: usize = 32;
 /// Files that are opened by their paths go to the readers after this time, even if their slice is not full.
 const SLICE_TIME: Duration = Duration::from_micros(200);
 
 /// A key whose value is ready to be read.
-struct Opened<B> {
+struct OpenedKey<B> {
     key: Key<B>,
-    source: Source,
+    source: ValueSource,
 }
 
-enum Source {
+enum ValueSource {
     /// The key's file, and whether it has O_DIRECT.
     Path(File, bool),
     /// The key's record, which the daemon has lent.
@@ -87,11 +87,11 @@ impl Opener<'_> {
         let mut opened = Vec::new();
         for (key, file) in keys.iter().zip(files) {
             match file {
-                Some(file) => opened.push(Opened { key: key.clone(), source: Source::Borrowed(file) }),
+                Some(file) => opened.push(OpenedKey { key: key.clone(), source: ValueSource::Borrowed(file) }),
                 None => self.skip(key, Ok(Answer::Absent)),
             }
         }
-        self.hand_on(opened);
+        self.start_reading(opened);
         Some(count)
     }
 
@@ -101,7 +101,7 @@ impl Opener<'_> {
         for key in keys {
             match open(self.drive, key) {
                 Ok(Some((file, is_direct))) => {
-                    opened.push(Opened { key: key.clone(), source: Source::Path(file, is_direct) })
+                    opened.push(OpenedKey { key: key.clone(), source: ValueSource::Path(file, is_direct) })
                 }
                 Ok(None) => {
                     if !std::mem::replace(&mut self.is_probed, true)
@@ -114,34 +114,34 @@ impl Opener<'_> {
                 Err(e) => self.skip(key, Err(e)),
             }
             if begun.elapsed() > SLICE_TIME {
-                self.hand_on(std::mem::take(&mut opened));
+                self.start_reading(std::mem::take(&mut opened));
                 begun = Instant::now();
             }
         }
-        self.hand_on(opened);
+        self.start_reading(opened);
     }
 
     fn skip<B>(&self, key: &Key<B>, result: Result<Answer>) {
         self.drive.budget.skip_load();
-        end(self.drive, key, result);
+        finish_load(self.drive, key, result);
     }
 
-    fn hand_on<B: Buffer>(&self, slice: Vec<Opened<B>>) {
+    fn start_reading<B: Buffer>(&self, slice: Vec<OpenedKey<B>>) {
         if !slice.is_empty() {
             self.drive.budget.note_opened(slice.len());
-            Sweep::start(self.drive, |drive| &drive.transfers, Share::KEYS, slice, load);
+            Sweep::start(self.drive, |drive| &drive.transfers, PoolShare::KEYS, slice, load);
         }
     }
 }
 
-fn load<B: Buffer>(drive: &Arc<Drive>, Opened { key, source }: Opened<B>) {
+fn load<B: Buffer>(drive: &Arc<Drive>, OpenedKey { key, source }: OpenedKey<B>) {
     drive.budget.begin_load(key.shape().length);
     let result = match source {
-        Source::Path(file, is_direct) => read(drive, &key, file, is_direct),
-        Source::Borrowed(record) => read_borrowed(drive, &key, record),
+        ValueSource::Path(file, is_direct) => read(drive, &key, file, is_direct),
+        ValueSource::Borrowed(record) => read_borrowed(drive, &key, record),
     };
     drive.budget.end_load(key.shape().length);
-    end(drive, &key, result);
+    finish_load(drive, &key, result);
 }
 
 /// Opens the key's file, and returns it with whether it has O_DIRECT. `None` if there is no such file.
@@ -161,11 +161,11 @@ fn fill<B: Buffer>(
     file: File,
     is_direct: bool,
     check: fn(&File, u64) -> Result<()>,
-) -> Result<Facts> {
+) -> Result<FileFacts> {
     let length = key.shape().length;
     // The closure owns the file, so that the close is watched too.
-    let found = drive.health.watch(Call::Read, move || {
-        let found = Facts::of(&file, Path::new(""))?;
+    let found = drive.health.watch(CallKind::Read, move || {
+        let found = FileFacts::of(&file, Path::new(""))?;
         if found.length == length as u64 {
             key.transfer(|buffer| read_into(buffer, &file, is_direct))?;
             check(&file, found.length)?;
@@ -174,7 +174,7 @@ fn fill<B: Buffer>(
     })?;
     if found.length == length as u64 {
         drive.damage.remove(key.name());
-        drive.count_transfer(Call::Read, length, is_direct);
+        drive.count_transfer(CallKind::Read, length, is_direct);
     }
     Ok(found)
 }
@@ -182,7 +182,7 @@ fn fill<B: Buffer>(
 fn read<B: Buffer>(drive: &Drive, key: &Key<B>, file: File, is_direct: bool) -> Result<Answer> {
     match fill(drive, key, file, is_direct, |_, _| Ok(())) {
         Ok(found) if found.length == key.shape().length as u64 => Ok(Answer::Transferred),
-        Ok(found) => Ok(mark_length(drive, key, &found)),
+        Ok(found) => Ok(mark_wrong_length(drive, key, &found)),
         // Open the file again: a passthrough file keeps the flags of its open, so fcntl(2) could not clear O_DIRECT.
         Err(e) if is_direct && drive.gives_up_direct(&e) => read_by_path(drive, key),
         Err(e) => Err(e),
@@ -204,7 +204,7 @@ fn read_borrowed<B: Buffer>(drive: &Drive, key: &Key<B>, record: File) -> Result
         }
         // Damage is remembered by the attributes of the file on the mount, which is what lookups see, not by the record's.
         Ok(found) => match metadata(drive, key.name())? {
-            Some(file) if file.length == found.length => Ok(mark_length(drive, key, &file)),
+            Some(file) if file.length == found.length => Ok(mark_wrong_length(drive, key, &file)),
             _ => read_by_path(drive, key),
         },
         Err(e) => {
@@ -228,19 +228,19 @@ fn require_intact(record: &File, length: u64) -> Result<()> {
     Ok(())
 }
 
-fn mark_length<B>(drive: &Drive, key: &Key<B>, file: &Facts) -> Answer {
+fn mark_wrong_length<B>(drive: &Drive, key: &Key<B>, file: &FileFacts) -> Answer {
     let problem = format!("has {} bytes, but the buffer has {}", file.length, key.shape().length);
-    mark(drive, key.name(), file, Flaw::OtherLength, &problem);
+    mark_damaged(drive, key.name(), file, Flaw::OtherLength, &problem);
     Answer::Damaged
 }
 
-fn end<B>(drive: &Drive, key: &Key<B>, result: Result<Answer>) {
+fn finish_load<B>(drive: &Drive, key: &Key<B>, result: Result<Answer>) {
     if let Err(e) = &result
         && may_be_damage(e)
         && drive.probe().is_ok()
         && let Ok(Some(found)) = metadata(drive, key.name())
     {
-        mark(drive, key.name(), &found, Flaw::Unreadable, &format!("is unreadable: {e}"));
+        mark_damaged(drive, key.name(), &found, Flaw::Unreadable, &format!("is unreadable: {e}"));
     }
     drive.answer(key, "load", result);
 }
@@ -249,7 +249,7 @@ fn may_be_damage(error: &Error) -> bool {
     is_disk_error(error) || matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::PermissionDenied)
 }
 
-fn mark(drive: &Drive, name: &str, file: &Facts, flaw: Flaw, problem: &str) {
+fn mark_damaged(drive: &Drive, name: &str, file: &FileFacts, flaw: Flaw, problem: &str) {
     drive.damage.add(name, file, flaw);
     drive.report_damage(name, || format!("{problem}; it counts as missing until a put replaces it"));
     drive.report_loss(name, "damaged");

@@ -9,32 +9,32 @@ use rustix::io::Errno;
 
 use crate::damage::Flaw;
 use crate::drive::Drive;
-use crate::facts::Facts;
+use crate::facts::FileFacts;
 use crate::find::{self, LOOK_UP};
-use crate::health::Call;
+use crate::health::CallKind;
 use crate::job::Key;
-use crate::plan::{Answer, Kind};
+use crate::plan::{Answer, JobKind};
 use crate::pool::Pool;
-use crate::sweep::{Share, Sweep};
+use crate::sweep::{PoolShare, Sweep};
 
 /// Two threads send slices: one prepares while the daemon answers the other from memory. More threads would only wait.
-const SLICES: Share = Share { threads: 2, turn: 1 };
+const SLICES: PoolShare = PoolShare { threads: 2, turn: 1 };
 
 /// A job's deletes are cut into this many slices, or into more if those would have over `MOST_DELETES` keys.
-const DELETE_SLICES: Share = Share { threads: 8, turn: 1 };
+const DELETE_SLICES: PoolShare = PoolShare { threads: 8, turn: 1 };
 const MOST_DELETES: usize = 256;
 
 /// Runs a call on a key's file. `None` means that there is no such file.
 pub(crate) fn on_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
-    match drive.health.watch(Call::Metadata, call) {
+    match drive.health.watch(CallKind::Metadata, call) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
 }
 
 /// The attributes of a key's file, or `None` if there is none. This does not count as a use of the key.
-pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<Facts>> {
-    match on_file(drive, || Facts::of(CWD, &drive.directory.file(name)))? {
+pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<FileFacts>> {
+    match on_file(drive, || FileFacts::of(CWD, &drive.directory.file(name)))? {
         Some(file) if file.is_directory => Err(ErrorKind::IsADirectory.into()),
         file => Ok(file),
     }
@@ -46,8 +46,8 @@ pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
     let flaw = drive.damage.flaw(key.name(), &file);
     let is_usable = match key.kind() {
         // The load itself will find out whether the value is usable.
-        Kind::Get => true,
-        Kind::Put => file.length == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
+        JobKind::Get => true,
+        JobKind::Put => file.length == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
         _ => flaw.is_none(),
     };
     Ok(if is_usable { Answer::Present } else { Answer::Damaged })
@@ -55,7 +55,7 @@ pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
 
 pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     // A put needs each value's length, which only its file has.
-    if keys[0].kind() == Kind::Put || drive.directory.is_plain() || drive.directory.has_stand_in() {
+    if keys[0].kind() == JobKind::Put || drive.directory.is_plain() || drive.directory.has_stand_in() {
         return find_by_path(drive, keys);
     }
     let slices = keys.chunks(find::MAX_KEYS).map(<[_]>::to_vec).collect();
@@ -136,7 +136,7 @@ pub(crate) fn look_ahead<B: Send + 'static>(drive: &Arc<Drive>, keys: &[Key<B>])
     if let [_, later @ ..] = keys
         && !later.is_empty()
     {
-        Sweep::start(drive, pool_of(&keys[0]), Share::KEYS, later.to_vec(), |drive, key| {
+        Sweep::start(drive, pool_of(&keys[0]), PoolShare::KEYS, later.to_vec(), |drive, key| {
             if !key.is_answered() {
                 drop(metadata(drive, key.name()));
             }
@@ -148,11 +148,11 @@ fn probe_and_sweep<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>, vis
     let own = Arc::clone(drive);
     let pool = pool_of(&keys[0]);
     pool(drive).run(move || match own.probe() {
-        Ok(()) => Sweep::new(&own, pool, Share::KEYS, keys, visit).work(),
+        Ok(()) => Sweep::new(&own, pool, PoolShare::KEYS, keys, visit).work(),
         Err(e) => own.refuse(&keys[0], e),
     });
 }
 
 fn pool_of<B>(key: &Key<B>) -> fn(&Drive) -> &Pool {
-    if key.kind() == Kind::BackgroundContains { |drive| &drive.background } else { |drive| &drive.lookups }
+    if key.kind() == JobKind::BackgroundContains { |drive| &drive.background } else { |drive| &drive.lookups }
 }

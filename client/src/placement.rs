@@ -15,14 +15,14 @@ const HINTS: usize = 1 << 18;
 
 /// What placement needs to know about a drive.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Site {
+pub(crate) struct DriveSite {
     pub(crate) identity: u64,
     /// The quota in bytes, or 0 until the drive has answered.
     pub(crate) weight: u64,
     pub(crate) is_ready: bool,
 }
 
-impl Site {
+impl DriveSite {
     fn score(&self, name: &str) -> f64 {
         let bits = xxh3_64_with_seed(name.as_bytes(), self.identity) >> 12;
         let uniform = (bits as f64 + 0.5) / (1u64 << 52) as f64;
@@ -32,7 +32,7 @@ impl Site {
 
 /// Gives drives that are copies of one store distinct identities, by hashing their paths in. With equal identities, one of
 /// these drives would get all their keys.
-pub(crate) fn separate_copies<'a>(sites: &mut [Site], path_of: impl Fn(usize) -> &'a Path) {
+pub(crate) fn separate_copies<'a>(sites: &mut [DriveSite], path_of: impl Fn(usize) -> &'a Path) {
     let is_shared = |identity| sites.iter().filter(|site| site.identity == identity).count() > 1;
     let copies: Vec<usize> = (0..sites.len()).filter(|&index| is_shared(sites[index].identity)).collect();
     for index in copies {
@@ -73,7 +73,7 @@ impl Hints {
 /// file for it, is the `hint`, and has the highest rendezvous score.
 pub(crate) fn choose(
     name: &str,
-    sites: &[Site],
+    sites: &[DriveSite],
     answers: &[Answer],
     hint: Option<usize>,
     candidates: impl Iterator<Item = usize>,
@@ -97,7 +97,7 @@ mod tests {
     /// The identity of each key's drive.
     fn place(drives: &[(u64, u64)]) -> Vec<u64> {
         let sites: Vec<_> =
-            drives.iter().map(|&(identity, weight)| Site { identity, weight, is_ready: true }).collect();
+            drives.iter().map(|&(identity, weight)| DriveSite { identity, weight, is_ready: true }).collect();
         let answers = vec![Answer::Unasked; sites.len()];
         let drive = |key: usize| choose(&key.to_string(), &sites, &answers, None, 0..sites.len()).unwrap();
         (0..KEYS).map(|key| sites[drive(key)].identity).collect()

@@ -5,7 +5,7 @@
 
 /// The call that a job serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum JobKind {
     Put,
     Get,
     Contains,
@@ -54,20 +54,20 @@ pub(crate) struct Round {
     pub(crate) candidates: &'static [Answer],
 }
 
-impl Kind {
+impl JobKind {
     pub(crate) fn round(self, number: usize, drives: usize) -> Round {
         use Answer::{Absent, Damaged, Present, Unasked};
         let (step, asks_all, candidates): (_, _, &[_]) = match (self, number) {
-            (Kind::Put, 0) if drives > 1 => (Step::Find, true, &[Unasked]),
-            (Kind::Put, _) => (Step::Put, false, &[Unasked, Absent, Present, Damaged]),
-            (Kind::Get, 0) => (Step::Load, false, &[Unasked]),
-            (Kind::Get, 1) => (Step::Find, true, &[Unasked]),
-            (Kind::Get, _) => (Step::Load, false, &[Present]),
-            (Kind::Contains | Kind::BackgroundContains, _) => (Step::Find, number > 0, &[Unasked]),
-            (Kind::Touch, _) => (Step::Touch, number > 0, &[Unasked]),
-            (Kind::Delete, _) => (Step::Delete, true, &[Unasked]),
+            (JobKind::Put, 0) if drives > 1 => (Step::Find, true, &[Unasked]),
+            (JobKind::Put, _) => (Step::Put, false, &[Unasked, Absent, Present, Damaged]),
+            (JobKind::Get, 0) => (Step::Load, false, &[Unasked]),
+            (JobKind::Get, 1) => (Step::Find, true, &[Unasked]),
+            (JobKind::Get, _) => (Step::Load, false, &[Present]),
+            (JobKind::Contains | JobKind::BackgroundContains, _) => (Step::Find, number > 0, &[Unasked]),
+            (JobKind::Touch, _) => (Step::Touch, number > 0, &[Unasked]),
+            (JobKind::Delete, _) => (Step::Delete, true, &[Unasked]),
             // Each drive must get its keys in the order of the prompt, and so in one round.
-            (Kind::Retain(seconds), _) => (Step::Retain(seconds), true, &[Unasked]),
+            (JobKind::Retain(seconds), _) => (Step::Retain(seconds), true, &[Unasked]),
         };
         Round { step, asks_all, candidates }
     }
@@ -75,12 +75,12 @@ impl Kind {
     /// The key's result, given the answers of all drives.
     pub(crate) fn has_succeeded(self, answers: &[Answer]) -> bool {
         match self {
-            Kind::Contains | Kind::BackgroundContains => answers.contains(&Answer::Present),
+            JobKind::Contains | JobKind::BackgroundContains => answers.contains(&Answer::Present),
             // A drive that failed may still have a copy.
-            Kind::Delete | Kind::Retain(0) => {
+            JobKind::Delete | JobKind::Retain(0) => {
                 answers.contains(&Answer::Done) && !answers.contains(&Answer::Failed)
             }
-            Kind::Put | Kind::Get | Kind::Touch | Kind::Retain(_) => {
+            JobKind::Put | JobKind::Get | JobKind::Touch | JobKind::Retain(_) => {
                 answers.contains(&Answer::Done) || answers.contains(&Answer::Transferred)
             }
         }

@@ -15,17 +15,17 @@ pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(
 pub(crate) struct Pool {
     name: &'static str,
     max_threads: usize,
-    shared: Arc<Shared>,
+    shared: Arc<SharedPool>,
 }
 
 #[derive(Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedPool {
+    state: Mutex<PoolState>,
     work: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     tasks: VecDeque<Box<dyn FnOnce() + Send>>,
     threads: usize,
     /// The tasks that are queued or running.
@@ -59,7 +59,7 @@ impl Pool {
         self.shared.state.lock().unfinished > self.max_threads
     }
 
-    fn grow(&self, state: &mut State) -> Result<()> {
+    fn grow(&self, state: &mut PoolState) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         spawn(self.name, move || {
             while let Some(task) = shared.next_task() {
@@ -72,7 +72,7 @@ impl Pool {
     }
 }
 
-impl Shared {
+impl SharedPool {
     fn next_task(&self) -> Option<Box<dyn FnOnce() + Send>> {
         let mut state = self.state.lock();
         self.work.wait_while(&mut state, |state| state.tasks.is_empty() && !state.is_dropped);

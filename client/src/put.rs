@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::buffer::{Buffer, write_from};
 use crate::drive::Drive;
 use crate::error::cannot;
-use crate::health::Call;
+use crate::health::CallKind;
 use crate::job::{Key, abandoned};
 use crate::lookup::{examine, metadata};
 use crate::plan::Answer;
@@ -61,7 +61,7 @@ enum Staged {
 
 /// Whether the drive takes unnamed files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Support {
+enum UnnamedSupport {
     /// Each put tries an unnamed file, on the publishing thread, since a newer daemon may take over at any time.
     Unknown,
     Seen,
@@ -75,9 +75,9 @@ type Written = (bool, Result<Staged>);
 impl<B: Buffer> PutQueue<B> {
     pub(crate) fn new(drive: &Arc<Drive>) -> Result<Self> {
         let (batches, receiver) = channel();
-        let writer = Writer {
+        let writer = PutWriter {
             drive: Arc::clone(drive),
-            support: Support::Unknown,
+            support: UnnamedSupport::Unknown,
             begun: VecDeque::new(),
             written: Vec::new(),
             link_by: Instant::now(),
@@ -93,9 +93,9 @@ impl<B: Buffer> PutQueue<B> {
     }
 }
 
-struct Writer<B> {
+struct PutWriter<B> {
     drive: Arc<Drive>,
-    support: Support,
+    support: UnnamedSupport,
     /// The puts whose values the pool is writing, oldest first.
     begun: VecDeque<(Put<B>, Receiver<Written>)>,
     /// Written puts of one epoch, whose unnamed files wait to be linked, until `link_by` at the latest.
@@ -105,7 +105,7 @@ struct Writer<B> {
     retries: Vec<Put<B>>,
 }
 
-impl<B: Buffer> Writer<B> {
+impl<B: Buffer> PutWriter<B> {
     fn run(mut self, batches: &Receiver<Vec<Key<B>>>) {
         loop {
             self.retry();
@@ -130,7 +130,7 @@ impl<B: Buffer> Writer<B> {
     fn begin_batch(&mut self, keys: Vec<Key<B>>) {
         let status = match self.drive.status.admit(keys[0].submission()) {
             Ok(Some(status)) => status,
-            Ok(None) => return self.fence(&keys[0]),
+            Ok(None) => return self.fail_after_removal(&keys[0]),
             Err(e) => return self.drive.refuse(&keys[0], e),
         };
         self.drive.budget.limit_puts(usize::try_from(status.size / WRITERS_PER_QUOTA).unwrap_or(usize::MAX));
@@ -141,7 +141,7 @@ impl<B: Buffer> Writer<B> {
             let _ = self
                 .drive
                 .health
-                .watch(Call::Metadata, || describe(&self.drive.directory, text, status.epoch));
+                .watch(CallKind::Metadata, || describe(&self.drive.directory, text, status.epoch));
         }
         for key in keys {
             self.retry();
@@ -188,13 +188,13 @@ impl<B: Buffer> Writer<B> {
         let drive = Arc::clone(&self.drive);
         let key = put.key.clone();
         let epoch = put.epoch;
-        let may_be_unnamed = epoch.is_some() && self.support != Support::Never;
+        let may_be_unnamed = epoch.is_some() && self.support != UnnamedSupport::Never;
         let (sender, written) = channel();
-        match (self.support != Support::Seen).then(|| create(&drive, &key, may_be_unnamed)) {
+        match (self.support != UnnamedSupport::Seen).then(|| create(&drive, &key, may_be_unnamed)) {
             Some(done @ (Ok(Staged::Nothing) | Err(_))) => drop(sender.send((false, done))),
             created => {
                 if let Some(Ok(Staged::Unnamed(_))) = created {
-                    self.support = Support::Seen;
+                    self.support = UnnamedSupport::Seen;
                 }
                 self.drive.transfers.run(move || {
                     let created = created.unwrap_or_else(|| create(&drive, &key, may_be_unnamed));
@@ -230,10 +230,10 @@ impl<B: Buffer> Writer<B> {
             Ok(Staged::Unnamed(file)) => return self.add_written(put, file),
             Ok(Staged::Named { temporary, replaces }) => {
                 self.link();
-                if !replaces && self.support == Support::Seen {
-                    self.support = Support::Unknown;
+                if !replaces && self.support == UnnamedSupport::Seen {
+                    self.support = UnnamedSupport::Unknown;
                 }
-                self.drive.health.watch(Call::Metadata, || self.publish(&put, temporary, replaces))
+                self.drive.health.watch(CallKind::Metadata, || self.publish(&put, temporary, replaces))
             }
             Ok(Staged::Nothing) => {
                 self.link();
@@ -270,14 +270,14 @@ impl<B: Buffer> Writer<B> {
             self.written.drain(..).partition(|(put, _)| !put.key.is_answered());
         let (puts, files): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
         let were_direct: Vec<_> = files.iter().map(|file| file.is_direct).collect();
-        let linked = self.drive.health.watch(Call::Metadata, || {
+        let linked = self.drive.health.watch(CallKind::Metadata, || {
             Ok(unnamed::link(files.into_iter().zip(puts.iter().map(|put| put.key.name())).collect(), epoch)?)
         });
         self.drive.budget.set_written(0);
         given_up.into_iter().for_each(|(put, _)| self.end(put, false, Err(abandoned())));
         let results = match linked.map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO)) {
             Err(e) if unnamed::is_unavailable(e) => {
-                self.support = Support::Never;
+                self.support = UnnamedSupport::Never;
                 puts.iter().for_each(|put| self.drive.budget.end_put(put.key.shape().length));
                 return self
                     .retries
@@ -289,7 +289,7 @@ impl<B: Buffer> Writer<B> {
         for ((put, is_direct), result) in puts.into_iter().zip(were_direct).zip(results) {
             let result = match result {
                 Ok(()) => {
-                    self.drive.count_transfer(Call::Write, put.key.shape().length, is_direct);
+                    self.drive.count_transfer(CallKind::Write, put.key.shape().length, is_direct);
                     Ok(Answer::Transferred)
                 }
                 // Another writer has put the key first.
@@ -326,7 +326,7 @@ impl<B: Buffer> Writer<B> {
                 format!("had another length, and was replaced by a value of {length} bytes")
             });
         }
-        self.drive.count_transfer(Call::Write, length, is_direct);
+        self.drive.count_transfer(CallKind::Write, length, is_direct);
         Ok(Answer::Transferred)
     }
 
@@ -335,7 +335,7 @@ impl<B: Buffer> Writer<B> {
         match &result {
             Ok(_) => self.drive.damage.remove(put.key.name()),
             Err(_) if put.key.is_answered() => {}
-            Err(e) if may_be_removal(e) && self.was_cleared(&put) => return self.fence(&put.key),
+            Err(e) if may_be_removal(e) && self.was_cleared(&put) => return self.fail_after_removal(&put.key),
             Err(e) => {
                 if let Some(attempt) = self.next_attempt(&put, was_direct, e) {
                     return self.retries.push(Put { attempt, ..put });
@@ -347,11 +347,11 @@ impl<B: Buffer> Writer<B> {
 
     fn next_attempt(&self, put: &Put<B>, was_direct: bool, error: &Error) -> Option<Attempt> {
         match put.attempt {
-            Attempt::First => (was_direct && self.drive.gives_up_direct(error) || may_pass(error))
+            Attempt::First => (was_direct && self.drive.gives_up_direct(error) || may_succeed_on_retry(error))
                 .then_some(Attempt::Second),
             Attempt::Second if error.kind() == ErrorKind::QuotaExceeded => {
                 let target = self.drive.directory.file(put.key.name());
-                let has_pin = self.drive.health.watch(Call::Metadata, || Ok(is_pinned(&target)));
+                let has_pin = self.drive.health.watch(CallKind::Metadata, || Ok(is_pinned(&target)));
                 has_pin.ok()?.then_some(Attempt::WithoutPin)
             }
             Attempt::Second | Attempt::WithoutPin => None,
@@ -364,7 +364,7 @@ impl<B: Buffer> Writer<B> {
     }
 
     /// Fails all the job's puts on this drive after a removal. Each would fail anyway, maybe after waiting at the fence.
-    fn fence(&self, key: &Key<B>) {
+    fn fail_after_removal(&self, key: &Key<B>) {
         let cause = Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile");
         key.abandon_all(Answer::Fenced, cannot("store", &self.drive.directory.file(key.name()), cause));
     }
@@ -380,7 +380,7 @@ fn create<B>(drive: &Drive, key: &Key<B>, may_be_unnamed: bool) -> Result<Staged
         answer => answer == Answer::Damaged,
     };
     let wants_direct = drive.uses_direct(key.shape());
-    drive.health.watch(Call::Metadata, || {
+    drive.health.watch(CallKind::Metadata, || {
         // A link cannot replace an existing file, so a replacement needs a rename.
         if may_be_unnamed
             && !replaces
@@ -399,7 +399,7 @@ fn write<B: Buffer>(drive: &Drive, key: &Key<B>, epoch: Option<u64>, staged: Sta
         Staged::Unnamed(file) => file.is_direct,
     };
     // The closure owns the file, so that its removal after a failure is watched too.
-    let written = drive.health.watch(Call::Write, move || {
+    let written = drive.health.watch(CallKind::Write, move || {
         let file = match &staged {
             Staged::Nothing => return Ok(staged),
             Staged::Named { temporary, .. } => temporary.for_epoch(epoch)?,
@@ -416,6 +416,6 @@ fn may_be_removal(error: &Error) -> bool {
 }
 
 /// Whether a second attempt may succeed: other staged values took the room, or a file or directory vanished meanwhile.
-fn may_pass(error: &Error) -> bool {
+fn may_succeed_on_retry(error: &Error) -> bool {
     may_be_removal(error) || matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }

@@ -56,13 +56,13 @@ fn timed_out(request: &Value) -> Error {
     let cause = if request.is_null() {
         "the daemon has not accepted the removal yet".to_owned()
     } else {
-        format!("the removal is not complete yet, and waits for {}; see `fencefs requests`", awaited(request))
+        format!("the removal is not complete yet, and waits for {}; see `fencefs requests`", awaited_stores(request))
     };
     Error::new(ErrorKind::TimedOut, cause)
 }
 
 /// The names of the stores that have not acknowledged a request, for a message.
-fn awaited(request: &Value) -> String {
+fn awaited_stores(request: &Value) -> String {
     let name = |target: &Value| {
         let storage = target["storage"].as_str().unwrap_or_default();
         target["host"]
@@ -94,7 +94,7 @@ fn remove_all(
             Some("complete") => return Ok(()),
             Some("applied") if options.skip_fleet_wait && is_open_again(drive, &request)? => {
                 let path = drive.directory.path();
-                let others = awaited(&request);
+                let others = awaited_stores(&request);
                 drive.warnings.warn("clear", || {
                     format!("{path:?} is cleared on this host, but the removal waits for {others}; see `fencefs requests`")
                 });

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::plan::Kind;
+use crate::plan::JobKind;
 
 /// The first three kinds of [`Operation`].
 #[derive(Debug)]
@@ -53,19 +53,19 @@ impl<B> From<Request<B>> for Operation<B> {
 }
 
 impl<B> Operation<B> {
-    pub(crate) fn split(self) -> (Kind, Vec<B>) {
+    pub(crate) fn split(self) -> (JobKind, Vec<B>) {
         match self {
-            Operation::Put(buffers) => (Kind::Put, buffers),
-            Operation::Get(buffers) => (Kind::Get, buffers),
-            Operation::Contains => (Kind::Contains, Vec::new()),
-            Operation::BackgroundContains => (Kind::BackgroundContains, Vec::new()),
-            Operation::Delete => (Kind::Delete, Vec::new()),
-            Operation::Touch => (Kind::Touch, Vec::new()),
+            Operation::Put(buffers) => (JobKind::Put, buffers),
+            Operation::Get(buffers) => (JobKind::Get, buffers),
+            Operation::Contains => (JobKind::Contains, Vec::new()),
+            Operation::BackgroundContains => (JobKind::BackgroundContains, Vec::new()),
+            Operation::Delete => (JobKind::Delete, Vec::new()),
+            Operation::Touch => (JobKind::Touch, Vec::new()),
             Operation::Retain(time) => {
                 let seconds = time.as_nanos().div_ceil(1_000_000_000).clamp(1, u32::MAX.into());
-                (Kind::Retain(seconds as u32), Vec::new())
+                (JobKind::Retain(seconds as u32), Vec::new())
             }
-            Operation::Release => (Kind::Retain(0), Vec::new()),
+            Operation::Release => (JobKind::Retain(0), Vec::new()),
         }
     }
 }

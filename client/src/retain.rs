@@ -11,7 +11,7 @@ use rustix::ioctl::{Opcode, Updater, opcode};
 
 use crate::drive::Drive;
 use crate::error::cannot;
-use crate::health::Call;
+use crate::health::CallKind;
 use crate::job::Key;
 use crate::plan::Answer;
 
@@ -46,12 +46,12 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>, s
 
 fn send_all<B>(drive: &Drive, mut keys: &[Key<B>], seconds: u32, action: &str) -> Result<()> {
     let unsupported = |why| Error::new(ErrorKind::Unsupported, why);
-    let (by_key, prefix) = drive.health.watch(Call::Metadata, || {
+    let (by_key, prefix) = drive.health.watch(CallKind::Metadata, || {
         let tenant = drive.directory.tenant()?.ok_or_else(|| unsupported("it is not on a fencefs mount"))?;
         Ok((File::open(tenant.virtual_file("by-key"))?, &tenant.prefix))
     })?;
     while keys.first().is_some_and(|key| !key.is_answered()) {
-        let errors = drive.health.watch(Call::Metadata, || match send(&by_key, prefix, keys, seconds) {
+        let errors = drive.health.watch(CallKind::Metadata, || match send(&by_key, prefix, keys, seconds) {
             Err(Errno::NOTTY) => Err(unsupported("the mount's daemon is too old for retentions; upgrade it")),
             sent => Ok(sent?),
         })?;

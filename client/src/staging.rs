@@ -56,7 +56,7 @@ impl Temporary {
     /// Takes over the time to live and the retention of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop them.
     pub(crate) fn inherit_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
         for name in keeps_pin.then_some(PIN).into_iter().chain([TTL, RETAIN]) {
-            if let Some(value) = setting(target, name) {
+            if let Some(value) = read_setting(target, name) {
                 rustix::fs::fsetxattr(&self.file, name, &value, XattrFlags::empty())?;
             }
         }
@@ -85,11 +85,11 @@ impl Drop for Temporary {
 }
 
 pub(crate) fn is_pinned(path: &Path) -> bool {
-    setting(path, PIN).is_some()
+    read_setting(path, PIN).is_some()
 }
 
 /// An attribute of the value at `path`. `None` if it is 0 or not set, or the value is gone or unreadable.
-fn setting(path: &Path, name: &str) -> Option<Vec<u8>> {
+fn read_setting(path: &Path, name: &str) -> Option<Vec<u8>> {
     let mut value = [0; 32];
     let length = rustix::fs::getxattr(path, name, &mut value).ok()?;
     (value[..length] != *b"0").then(|| value[..length].to_vec())

@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::job::Report;
-use crate::plan::Kind;
+use crate::plan::JobKind;
 
-const NAMES: [(Kind, &str); 5] = [
-    (Kind::Put, "put"),
-    (Kind::Get, "get"),
-    (Kind::Contains, "contains"),
-    (Kind::Delete, "delete"),
-    (Kind::Touch, "touch"),
+const NAMES: [(JobKind, &str); 5] = [
+    (JobKind::Put, "put"),
+    (JobKind::Get, "get"),
+    (JobKind::Contains, "contains"),
+    (JobKind::Delete, "delete"),
+    (JobKind::Touch, "touch"),
 ];
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl CallCounters {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn end<B>(&self, kind: Kind, report: &Report<B>) {
+    pub(crate) fn end<B>(&self, kind: JobKind, report: &Report<B>) {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
         let Some(index) = NAMES.iter().position(|(counted, _)| *counted == kind) else { return };
         let count = |flags: &[bool]| flags.iter().filter(|&&flag| flag).count();

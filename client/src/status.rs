@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::directory::{Directory, Status};
 use crate::error::copy;
-use crate::health::{Call, Health};
+use crate::health::{CallKind, Health};
 use crate::pool::Pool;
 
 /// A fleet's removal has another host's time, which is trusted only if the epoch was read this soon after the put.
@@ -44,18 +44,18 @@ impl Submission {
 }
 
 pub(crate) struct StatusReader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedReader>,
     thread: Pool,
 }
 
-struct Shared {
+struct SharedReader {
     directory: Arc<Directory>,
     health: Arc<Health>,
-    state: Mutex<State>,
+    state: Mutex<ReaderState>,
     answered: Condvar,
 }
 
-struct State {
+struct ReaderState {
     /// The last status that was read, and since when its epoch is known.
     known: Option<(Status, Instant)>,
     last_read: Result<()>,
@@ -69,7 +69,7 @@ struct State {
 
 impl StatusReader {
     pub(crate) fn new(directory: Arc<Directory>, health: Arc<Health>) -> Result<StatusReader> {
-        let state = Mutex::new(State {
+        let state = Mutex::new(ReaderState {
             known: None,
             last_read: Ok(()),
             asked: 0,
@@ -77,7 +77,7 @@ impl StatusReader {
             asked_at: Instant::now(),
             reading_since: None,
         });
-        let shared = Arc::new(Shared { directory, health, state, answered: Condvar::new() });
+        let shared = Arc::new(SharedReader { directory, health, state, answered: Condvar::new() });
         Ok(StatusReader { shared, thread: Pool::new("fencefs-status", 1)? })
     }
 
@@ -93,7 +93,7 @@ impl StatusReader {
         if state.reading_since.is_none() {
             state.reading_since = Some(Instant::now());
             let shared = Arc::clone(&self.shared);
-            self.thread.run(move || shared.answer_all());
+            self.thread.run(move || shared.read_until_answered());
         }
     }
 
@@ -140,13 +140,13 @@ impl StatusReader {
             return Ok(None);
         }
         let requested =
-            self.shared.health.watch(Call::Metadata, || self.shared.directory.requested_by(epoch))?;
+            self.shared.health.watch(CallKind::Metadata, || self.shared.directory.requested_by(epoch))?;
         Ok(requested.is_some_and(|time| time <= submission.wall_time()).then_some(status))
     }
 }
 
-impl Shared {
-    fn answer_all(&self) {
+impl SharedReader {
+    fn read_until_answered(&self) {
         let mut state = self.state.lock();
         while state.answered < state.asked {
             let question = state.asked;

@@ -10,15 +10,15 @@ use crate::pool::Pool;
 
 /// How many threads of its pool a sweep may use, and for how long at a time.
 #[derive(Clone, Copy)]
-pub(crate) struct Share {
+pub(crate) struct PoolShare {
     pub(crate) threads: usize,
     /// After this many items a thread lets other jobs go first, so that a long job does not hold up a short one.
     pub(crate) turn: usize,
 }
 
-impl Share {
+impl PoolShare {
     /// For items that are single keys, each of which may wait for the disk.
-    pub(crate) const KEYS: Share = Share { threads: usize::MAX, turn: 16 };
+    pub(crate) const KEYS: PoolShare = PoolShare { threads: usize::MAX, turn: 16 };
 }
 
 pub(crate) struct Sweep<T> {
@@ -27,14 +27,14 @@ pub(crate) struct Sweep<T> {
     items: Mutex<std::vec::IntoIter<T>>,
     visit: fn(&Arc<Drive>, T),
     threads: AtomicUsize,
-    share: Share,
+    share: PoolShare,
 }
 
 impl<T: Send + 'static> Sweep<T> {
     pub(crate) fn new(
         drive: &Arc<Drive>,
         pool: fn(&Drive) -> &Pool,
-        share: Share,
+        share: PoolShare,
         items: Vec<T>,
         visit: fn(&Arc<Drive>, T),
     ) -> Arc<Self> {
@@ -46,7 +46,7 @@ impl<T: Send + 'static> Sweep<T> {
     pub(crate) fn start(
         drive: &Arc<Drive>,
         pool: fn(&Drive) -> &Pool,
-        share: Share,
+        share: PoolShare,
         items: Vec<T>,
         visit: fn(&Arc<Drive>, T),
     ) {

@@ -11,8 +11,8 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 
 use crate::drive::Drive;
-use crate::find::{Finder, Found};
-use crate::health::Call;
+use crate::find::{Finder, FindResult};
+use crate::health::CallKind;
 use crate::job::Key;
 use crate::lookup::{examine, on_file};
 use crate::plan::Answer;
@@ -32,8 +32,8 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
         if let Err(e) = own.probe() {
             return own.refuse(&keys[0], e);
         }
-        let finder = own.health.watch(Call::Metadata, || Finder::open(&own.directory));
-        let counts_uses = finder.as_ref().is_ok_and(|finder| suits_batches(&own, finder, &keys));
+        let finder = own.health.watch(CallKind::Metadata, || Finder::open(&own.directory));
+        let counts_uses = finder.as_ref().is_ok_and(|finder| should_count_by_ioctl(&own, finder, &keys));
         let found = finder.map(|finder| find_all(&own, finder, &keys, counts_uses)).unwrap_or_default();
         for (place, key) in keys.iter().enumerate().filter(|(_, key)| !key.is_answered()) {
             let result = match found.get(place) {
@@ -52,21 +52,21 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
 
 /// Returns whether the ioctl should count the uses, which it does if the first keys have no time to live. A later key that
 /// has one is also touched by its path, and so counts twice.
-fn suits_batches<B>(drive: &Drive, finder: &Finder<'_>, keys: &[Key<B>]) -> bool {
+fn should_count_by_ioctl<B>(drive: &Drive, finder: &Finder<'_>, keys: &[Key<B>]) -> bool {
     if keys.iter().any(|key| drive.damage.has(key.name())) {
         return false;
     }
-    let first = drive.health.watch(Call::Metadata, || finder.find(keys.iter().map(Key::name)));
+    let first = drive.health.watch(CallKind::Metadata, || finder.find(keys.iter().map(Key::name)));
     first.is_ok_and(|first| first.contains(&Ok(false)) && !first.contains(&Ok(true)))
 }
 
 /// Finds all keys by ioctl, and counts their uses if `counts_uses`. The list ends early if a call fails.
-fn find_all<B>(drive: &Drive, finder: Finder<'_>, keys: &[Key<B>], counts_uses: bool) -> Vec<Found> {
+fn find_all<B>(drive: &Drive, finder: Finder<'_>, keys: &[Key<B>], counts_uses: bool) -> Vec<FindResult> {
     let mut found = Vec::new();
     while found.len() < keys.len() {
         let names = keys[found.len()..].iter().map(Key::name);
         let call = || if counts_uses { finder.count_uses(names) } else { finder.find(names) };
-        let Ok(more) = drive.health.watch(Call::Metadata, call) else { break };
+        let Ok(more) = drive.health.watch(CallKind::Metadata, call) else { break };
         found.extend(more);
     }
     found

@@ -10,10 +10,10 @@ const MAX_QUEUED: usize = 64;
 
 /// The warnings of one drive that have not been taken.
 #[derive(Default)]
-pub(crate) struct Warnings(Mutex<State>);
+pub(crate) struct Warnings(Mutex<WarningQueue>);
 
 #[derive(Default)]
-struct State {
+struct WarningQueue {
     queue: Vec<String>,
     last: HashMap<&'static str, Instant>,
 }

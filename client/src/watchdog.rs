@@ -12,19 +12,19 @@ use crate::job::Job;
 use crate::plan::Answer;
 
 pub(crate) struct Watchdog<B> {
-    state: Mutex<State<B>>,
+    state: Mutex<WatchdogState<B>>,
     idle: Condvar,
     stopped: Condvar,
 }
 
-struct State<B> {
+struct WatchdogState<B> {
     jobs: HashMap<u64, Arc<Job<B>>>,
     is_closed: bool,
 }
 
 impl<B> Watchdog<B> {
     pub(crate) fn new() -> Self {
-        let state = Mutex::new(State { jobs: HashMap::new(), is_closed: false });
+        let state = Mutex::new(WatchdogState { jobs: HashMap::new(), is_closed: false });
         Watchdog { state, idle: Condvar::new(), stopped: Condvar::new() }
     }
 

@@ -66,7 +66,7 @@ impl Kubernetes {
     }
 
     fn call<T>(&self, action: &str, call: impl Future<Output = kube::Result<T>>) -> Result<T> {
-        self.runtime.block_on(connection::in_time(call)).map_err(|e| failure(action, &e))
+        self.runtime.block_on(connection::with_timeout(call)).map_err(|e| failure(action, &e))
     }
 
     fn volumes(&self) -> Api<PersistentVolume> {
@@ -138,7 +138,7 @@ impl Kubernetes {
     }
 
     pub(crate) fn remove_finalizer(&self, volume: &Volume, finalizer: &str) -> Result<()> {
-        let others: Vec<_> = volume.waits_for.iter().flatten().filter(|name| *name != finalizer).collect();
+        let others: Vec<_> = volume.pending_finalizers.iter().flatten().filter(|name| *name != finalizer).collect();
         let patch = json!({"metadata": {"resourceVersion": volume.version, "finalizers": others}});
         let action = format!("remove a finalizer from the PersistentVolume {}", volume.name);
         self.write(&action, self.volumes().patch(&volume.name, &PatchParams::default(), &Patch::Merge(patch)))

@@ -16,7 +16,7 @@ use kube::{Resource, ResourceExt};
 use crate::api::Kubernetes;
 use crate::driver::Bell;
 use crate::error::{LastingFailures, Result};
-use crate::mirror::{Mirror, Source};
+use crate::mirror::{Mirror, MirrorSource};
 use crate::new_volume;
 use crate::objects::{BoundClaim, Volume};
 use crate::parameters::SHARED;
@@ -49,7 +49,7 @@ impl Binder {
     pub(crate) fn start(api: Kubernetes, driver_name: String) -> Result<Self> {
         let changed = Arc::new(Bell::default());
         let bell = Arc::clone(&changed);
-        let source = Source {
+        let source = MirrorSource {
             api: api.clone(),
             longest_pause: RETRY_INTERVAL,
             consequence: "new shared claims may stay Pending (retrying)",
@@ -76,7 +76,7 @@ impl Binder {
             self.reported.retain(|_, at| at.elapsed() < EVENT_INTERVAL);
             let mut results = Vec::new();
             for claim in self.waiting.all() {
-                results.push(self.provide(&claim));
+                results.push(self.provision(&claim));
             }
             for volume in self.volumes.all() {
                 if volume.driver == self.driver_name {
@@ -90,7 +90,7 @@ impl Binder {
     }
 
     /// Creates the volume of a shared claim, or says in the claim's events why it gets none.
-    fn provide(&mut self, claim: &PersistentVolumeClaim) -> Result<()> {
+    fn provision(&mut self, claim: &PersistentVolumeClaim) -> Result<()> {
         let Some(class) = self.class_of(claim) else { return Ok(()) };
         let name = new_volume::name_for(claim);
         if self.volumes.get(&(String::new(), name)).is_some() {
@@ -141,7 +141,7 @@ impl Binder {
         if !volume.is_released {
             return self.bound.claim_of(volume).map_or(Ok(()), |claim| self.api.confirm_size(volume, &claim));
         }
-        match &volume.waits_for {
+        match &volume.pending_finalizers {
             None if volume.goes_with_claim => self.api.delete_volume(volume),
             Some(finalizers) if finalizers.iter().any(|name| name == NODES_FINALIZER) => {
                 self.api.remove_finalizer(volume, NODES_FINALIZER)

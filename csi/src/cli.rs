@@ -269,12 +269,12 @@ fn run_until_signal(runtime: Runtime) -> Result<()> {
         stop_signal().map_err(|e| os_error("cannot catch signals", e))?.await;
         Ok(())
     });
-    leave_running(runtime);
+    leak_runtime(runtime);
     stopped
 }
 
 /// Leaves the runtime to the end of the process. Other threads wait on its timers, which panic after a shutdown.
-fn leave_running(runtime: Runtime) {
+fn leak_runtime(runtime: Runtime) {
     std::mem::forget(runtime);
 }
 
@@ -320,7 +320,7 @@ fn start(args: Serve) -> Result<()> {
     }
     let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
     // A call may be waiting for a hung daemon, so do not wait for it. Its caller repeats it with the next driver.
-    leave_running(runtime);
+    leak_runtime(runtime);
     served.map_err(failed)
 }
 

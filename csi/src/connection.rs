@@ -66,11 +66,11 @@ async fn send(client: Client, request: Request<Body>) -> kube::Result<Response<B
     if request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "watch=true")) {
         tokio::time::sleep(PAUSE_BEFORE_WATCH).await;
     }
-    in_time(client.send(request)).await
+    with_timeout(client.send(request)).await
 }
 
 /// Fails a call that, including its retries, takes longer than `ANSWER_TIME`.
-pub(crate) async fn in_time<T>(call: impl Future<Output = kube::Result<T>>) -> kube::Result<T> {
+pub(crate) async fn with_timeout<T>(call: impl Future<Output = kube::Result<T>>) -> kube::Result<T> {
     tokio::time::timeout(ANSWER_TIME, call).await.map_err(|_| {
         kube::Error::Service(format!("the Kubernetes API was silent or too busy for {ANSWER_TIME:?}").into())
     })?

@@ -33,7 +33,7 @@ pub(crate) fn create(
     let requisite = request.accessibility_requirements.unwrap_or_default().requisite;
     let is_reachable = parameters.is_shared
         || requisite.is_empty()
-        || requisite.iter().any(|topology| driver.is_in(topology));
+        || requisite.iter().any(|topology| driver.is_in_topology(topology));
 
     let id = VolumeId::of_claim(name, &parameters.canonical(), parameters.is_shared);
     let _lock = driver.locks.try_lock(&id)?;
@@ -70,7 +70,7 @@ pub(crate) fn create(
 pub(crate) fn delete(driver: &Driver, request: csi::DeleteVolumeRequest) -> Result<()> {
     if let Some(id) = VolumeId::parse_claim(required("volume_id", &request.volume_id)?) {
         let _lock = driver.locks.try_lock(&id)?;
-        if let Some(user) = MountTable::read()?.user_of(id.as_str()) {
+        if let Some(user) = MountTable::read()?.mount_using(id.as_str()) {
             return Err(Status::failed_precondition(format!("{id} is in use at {}", user.path.display())));
         }
         Cache::open(&driver.mountpoint)?.delete(&id)?;
@@ -83,7 +83,7 @@ pub(crate) fn validate(
     request: csi::ValidateVolumeCapabilitiesRequest,
 ) -> Result<csi::ValidateVolumeCapabilitiesResponse> {
     let id = required("volume_id", &request.volume_id)?;
-    let is_shared = VolumeId::of_either(id).is_shared();
+    let is_shared = VolumeId::of_claim_or_inline(id).is_shared();
     let (confirmed, message) = match capability::check_all(&request.volume_capabilities, is_shared) {
         Ok(()) => (Some(csi::Confirmed { volume_capabilities: request.volume_capabilities }), String::new()),
         Err(e) if e.code() == Code::InvalidArgument => return Err(e),
@@ -137,7 +137,7 @@ pub(crate) fn capacity(
     let free = Cache::open(&driver.mountpoint)?.unreserved_bytes();
     let fits = reserve <= free
         && !request.volume_capabilities.iter().any(is_unsupported)
-        && request.accessible_topology.is_none_or(|topology| driver.is_in(&topology));
+        && request.accessible_topology.is_none_or(|topology| driver.is_in_topology(&topology));
     Ok(csi::GetCapacityResponse { available_capacity: if fits { signed(free) } else { 0 } })
 }
 

@@ -27,14 +27,14 @@ const DAEMON_CONTAINER: &str = "fencefs";
 /// Keeps the weight of one pod, for the manifests of 0.6.0.
 pub(crate) fn keep(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
     let pod = find_pod(cgroups, pod_uid);
-    repeat(|| vec![pod.clone().and_then(|pod| raise(&pod, millicores))])
+    repeat(|| vec![pod.clone().and_then(|pod| raise_weight(&pod, millicores))])
 }
 
 /// Keeps the weight of the daemon's pods, of which a rollout runs two. `node` stands for the node's root.
 pub(crate) fn keep_daemons(node: &Path, namespace: &str, millicores: u64) -> ! {
     let mut known = HashMap::new();
     repeat(|| match find_daemons(node, namespace, &mut known) {
-        Ok(pods) => pods.iter().map(|pod| raise(pod, millicores)).collect(),
+        Ok(pods) => pods.iter().map(|pod| raise_weight(pod, millicores)).collect(),
         Err(e) => vec![Err(e)],
     })
 }
@@ -75,7 +75,7 @@ fn container_logs(node: &Path) -> BTreeSet<PathBuf> {
     let links = fs::read_dir(node.join(LOG_LINKS)).into_iter().flatten().flatten();
     let linked = links.filter_map(|link| Some(fs::read_link(link.path()).ok()?.parent()?.to_owned()));
     let pods = node.join(POD_LOGS);
-    linked.chain(children(&pods).flat_map(|pod| children(&pod))).collect()
+    linked.chain(subdirectories(&pods).flat_map(|pod| subdirectories(&pod))).collect()
 }
 
 /// The UID of the pod with these logs, if it is in the namespace.
@@ -91,7 +91,7 @@ fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
     let is_v2 = cgroups.join("cgroup.controllers").exists();
     let mut level = vec![if is_v2 { cgroups.to_owned() } else { cgroups.join("cpu") }];
     for _ in 0..MAX_DEPTH {
-        level = level.iter().flat_map(|parent| children(parent)).collect();
+        level = level.iter().flat_map(|parent| subdirectories(parent)).collect();
         for cgroup in &level {
             if cgroup.ends_with(&cgroupfs_name) || cgroup.to_string_lossy().ends_with(&systemd_suffix) {
                 return Ok(cgroup.clone());
@@ -102,13 +102,13 @@ fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
 }
 
 /// The subdirectories of a directory. Errors are ignored, since directories may vanish during the search.
-fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn subdirectories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
 /// Raises a pod's cgroup to the CPU weight that kubelet would compute for a request of `millicores`.
-fn raise(pod: &Path, millicores: u64) -> Result<()> {
+fn raise_weight(pod: &Path, millicores: u64) -> Result<()> {
     let shares = (millicores.saturating_mul(1024) / 1000).clamp(2, 262_144);
     let v1_file = pod.join("cpu.shares");
     if v1_file.exists() {

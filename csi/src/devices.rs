@@ -209,8 +209,8 @@ fn run<'a>(program: &str, options: &[&str], on: impl IntoIterator<Item = &'a Dev
         os_error(format!("cannot run {program}, which a node needs for the chart's drive.type blank"), e)
     })?;
     if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr);
-        return Err(Status::internal(format!("{program} {} failed: {}", options.join(" "), said.trim())));
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        return Err(Status::internal(format!("{program} {} failed: {}", options.join(" "), stderr.trim())));
     }
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }

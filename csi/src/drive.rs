@@ -31,7 +31,7 @@ const DAEMON_WAIT: Duration = Duration::from_secs(1);
 /// A mountpoint on the drive would vanish with it. So it can be in `mount_parent`, where the drive is then bound too.
 pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
     enter_node()?;
-    let _turn = mount_parent.map(wait_for_turn).transpose()?;
+    let _turn = mount_parent.map(lock_mount_parent).transpose()?;
     let prepared = ensure_mounted(directory, devices);
     let Some(bound) = mount_parent.map(|parent| parent.join(DRIVE)) else { return prepared };
     let failed = |e| os_error(format!("cannot mount the drive at {}", bound.display()), e);
@@ -48,7 +48,7 @@ pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Optio
 }
 
 /// Locks `mount_parent`, because the daemon's pod and the driver's both prepare the drive, and only one may format it.
-fn wait_for_turn(mount_parent: &Path) -> Result<File> {
+fn lock_mount_parent(mount_parent: &Path) -> Result<File> {
     let failed = |e| os_error(format!("cannot lock {}", mount_parent.display()), e);
     fs::create_dir_all(mount_parent).map_err(failed)?;
     let directory = File::open(mount_parent).map_err(failed)?;

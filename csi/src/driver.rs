@@ -27,7 +27,7 @@ impl Driver {
         Topology { segments: [(format!("{}/node", self.name), self.node_id.clone())].into() }
     }
 
-    pub(crate) fn is_in(&self, topology: &Topology) -> bool {
+    pub(crate) fn is_in_topology(&self, topology: &Topology) -> bool {
         self.topology()
             .segments
             .iter()

@@ -19,7 +19,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
 /// How mirrors reach the API, and the callback that they run after each change.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct MirrorSource {
     pub(crate) api: Kubernetes,
     /// The pause between two requests doubles up to this time, while they fail.
     pub(crate) longest_pause: Duration,
@@ -33,7 +33,7 @@ pub(crate) struct Mirror<T>(Mutex<Option<HashMap<Name, Arc<T>>>>);
 
 impl<T: Send + Sync + 'static> Mirror<T> {
     /// Mirrors what `keep` makes of each object, for the life of the process.
-    pub(crate) fn start<K: Object>(source: &Source, keep: fn(K) -> Option<T>) -> Result<Arc<Self>> {
+    pub(crate) fn start<K: Object>(source: &MirrorSource, keep: fn(K) -> Option<T>) -> Result<Arc<Self>> {
         let mirror = Arc::new(Self(Mutex::new(None)));
         let follower = Arc::clone(&mirror);
         let source = source.clone();
@@ -56,12 +56,12 @@ impl<T: Send + Sync + 'static> Mirror<T> {
         self.0.lock().as_ref()?.get(name).cloned()
     }
 
-    fn follow<K: Object>(&self, source: &Source, keep: fn(K) -> Option<T>) {
+    fn follow<K: Object>(&self, source: &MirrorSource, keep: fn(K) -> Option<T>) {
         let mut failures = LastingFailures::default();
         let mut pause = FIRST_PAUSE;
         let mut resumed = Instant::now();
         let mut listed = HashMap::new();
-        for event in source.api.watch(spread(WATCH_TIME)) {
+        for event in source.api.watch(with_jitter(WATCH_TIME)) {
             match event {
                 Ok(Event::Init) => listed.clear(),
                 Ok(Event::InitApply(object)) => {
@@ -80,7 +80,7 @@ impl<T: Send + Sync + 'static> Mirror<T> {
                         pause = FIRST_PAUSE;
                     }
                     failures.log(source.consequence, [Err(failure)]);
-                    thread::sleep(spread(pause));
+                    thread::sleep(with_jitter(pause));
                     pause = (2 * pause).min(source.longest_pause);
                     resumed = Instant::now();
                 }
@@ -88,7 +88,7 @@ impl<T: Send + Sync + 'static> Mirror<T> {
         }
     }
 
-    fn set(&self, source: &Source, name: Name, kept: Option<T>) {
+    fn set(&self, source: &MirrorSource, name: Name, kept: Option<T>) {
         match kept {
             Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
             None => self.0.lock().get_or_insert_default().remove(&name),
@@ -106,7 +106,7 @@ impl Mirror<BoundClaim> {
 }
 
 /// A random time between half of `most` and `most`, so that the nodes do not all ask at once.
-fn spread(most: Duration) -> Duration {
+fn with_jitter(most: Duration) -> Duration {
     let thousandths = 500 + RandomState::new().hash_one(()) % 500;
     most * thousandths as u32 / 1000
 }

@@ -78,7 +78,7 @@ impl MountTable {
     }
 
     /// Any mount of the tenant or of a directory in it (a pod's `subPath`).
-    pub(crate) fn user_of(&self, tenant: &str) -> Option<&Mount> {
+    pub(crate) fn mount_using(&self, tenant: &str) -> Option<&Mount> {
         self.0
             .iter()
             .find(|mount| mount.directory.as_ref().is_some_and(|dir| Path::new(dir).starts_with(tenant)))
@@ -97,9 +97,9 @@ impl MountTable {
 }
 
 /// Waits for changes of the mount table.
-pub(crate) struct Changes(Option<fs::File>);
+pub(crate) struct MountChanges(Option<fs::File>);
 
-impl Changes {
+impl MountChanges {
     pub(crate) fn watch() -> Self {
         Self(fs::File::open(MOUNTINFO).ok())
     }

@@ -33,7 +33,7 @@ pub(crate) fn capabilities(_: &Driver, (): ()) -> Result<csi::Capabilities> {
 pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -> Result<()> {
     let handle = required("volume_id", &request.volume_id)?;
     let target = target_path(&request.target_path)?;
-    let id = VolumeId::of_either(handle);
+    let id = VolumeId::of_claim_or_inline(handle);
     let capability = request.volume_capability.ok_or_else(|| missing("volume_capability"))?;
     let mut access = Access::parse(&capability, id.is_shared())?;
     access.options.read_only |= request.readonly;
@@ -81,7 +81,7 @@ fn is_published(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) ->
         }
         return Ok(!mount.is_superseded_by(&cache.mount));
     }
-    match table.user_of(id.as_str()) {
+    match table.mount_using(id.as_str()) {
         Some(user) if !access.shared => Err(Status::failed_precondition(format!(
             "{id} is in use at {}, and its access mode allows one pod",
             user.path.display()
@@ -104,7 +104,7 @@ fn attach(
 
 /// A claim is unpublished without asking the daemon, so that pods can be deleted while it is dead or hung.
 pub(crate) fn unpublish(driver: &Driver, request: csi::NodeUnpublishVolumeRequest) -> Result<()> {
-    let id = VolumeId::of_either(required("volume_id", &request.volume_id)?);
+    let id = VolumeId::of_claim_or_inline(required("volume_id", &request.volume_id)?);
     let target = target_path(&request.target_path)?;
     let _lock = driver.locks.try_lock(&id)?;
     bind::detach(&id, &target)?;
@@ -114,7 +114,7 @@ pub(crate) fn unpublish(driver: &Driver, request: csi::NodeUnpublishVolumeReques
 }
 
 fn delete_unused_inline(driver: &Driver, id: &VolumeId) -> Result<()> {
-    if id.is_inline() && MountTable::read()?.user_of(id.as_str()).is_none() {
+    if id.is_inline() && MountTable::read()?.mount_using(id.as_str()).is_none() {
         Cache::open(&driver.mountpoint)?.delete(id)?;
     }
     Ok(())
@@ -124,7 +124,7 @@ pub(crate) fn stats(
     driver: &Driver,
     request: csi::NodeGetVolumeStatsRequest,
 ) -> Result<csi::NodeGetVolumeStatsResponse> {
-    let id = VolumeId::of_either(required("volume_id", &request.volume_id)?);
+    let id = VolumeId::of_claim_or_inline(required("volume_id", &request.volume_id)?);
     let path = mount_table::resolve(required("volume_path", &request.volume_path)?.as_ref())?;
     let table = MountTable::read()?;
     let Some(mount) = table.at(&path).filter(|mount| mount.is_of(id.as_str())) else {
@@ -146,7 +146,7 @@ pub(crate) fn stats(
             )
         }
         // kubelet discards a response that has no usage, and the condition with it.
-        Err(e) => (vec![measure(Unit::Bytes, 0, 0)], Some(e.message().to_owned())),
+        Err(e) => (vec![volume_usage(Unit::Bytes, 0, 0)], Some(e.message().to_owned())),
     };
     let condition = csi::VolumeCondition {
         abnormal: fault.is_some(),
@@ -158,10 +158,10 @@ pub(crate) fn stats(
 fn usage(tenant: &Tenant, store_bytes: u64) -> Vec<csi::VolumeUsage> {
     let quota = tenant.quota_bytes.unwrap_or(store_bytes);
     let most_keys = tenant.keys.saturating_add(quota.saturating_sub(tenant.bytes) / BLOCK_BYTES);
-    vec![measure(Unit::Bytes, tenant.bytes, quota), measure(Unit::Inodes, tenant.keys, most_keys)]
+    vec![volume_usage(Unit::Bytes, tenant.bytes, quota), volume_usage(Unit::Inodes, tenant.keys, most_keys)]
 }
 
-fn measure(unit: Unit, used: u64, total: u64) -> csi::VolumeUsage {
+fn volume_usage(unit: Unit, used: u64, total: u64) -> csi::VolumeUsage {
     let available = signed(total.saturating_sub(used));
     csi::VolumeUsage { available, total: signed(total), used: signed(used), unit: unit.into() }
 }

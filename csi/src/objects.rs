@@ -31,7 +31,7 @@ pub(crate) struct Volume {
     /// Whether the reclaim policy is `Delete`.
     pub(crate) goes_with_claim: bool,
     /// The finalizers that delay the volume's deletion. `None` until it is deleted.
-    pub(crate) waits_for: Option<Vec<String>>,
+    pub(crate) pending_finalizers: Option<Vec<String>>,
 }
 
 impl Volume {
@@ -51,7 +51,7 @@ impl Volume {
             has_node_affinity: spec.node_affinity.is_some(),
             is_released: volume.status.is_some_and(|status| status.phase.as_deref() == Some("Released")),
             goes_with_claim: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
-            waits_for: metadata.deletion_timestamp.map(|_| metadata.finalizers.unwrap_or_default()),
+            pending_finalizers: metadata.deletion_timestamp.map(|_| metadata.finalizers.unwrap_or_default()),
         })
     }
 }

@@ -11,7 +11,7 @@ use crate::bind::{self, BindOptions};
 use crate::cache::Cache;
 use crate::driver::Driver;
 use crate::error::{LastingFailures, Result};
-use crate::mount_table::{Changes, MountTable};
+use crate::mount_table::{MountChanges, MountTable};
 use crate::publication::Publication;
 use crate::sub_paths::{self, SubPaths};
 use crate::volume_id::VolumeId;
@@ -23,7 +23,7 @@ const LEAST_INTERVAL: Duration = Duration::from_millis(100);
 /// Runs for the life of the process.
 pub(crate) fn watch(driver: &Driver) -> ! {
     let mut sub_paths = SubPaths::default();
-    let changes = Changes::watch();
+    let changes = MountChanges::watch();
     let mut of_rebinding = LastingFailures::default();
     let mut of_sub_paths = LastingFailures::default();
     loop {
@@ -47,7 +47,7 @@ fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
     for dead in table.superseded_by(live) {
         if let Some(id) = dead.directory.as_deref().and_then(VolumeId::parse) {
             results.push(rebind(driver, &id, &dead.path));
-        } else if sub_paths::is_kubelets(dead) {
+        } else if sub_paths::is_sub_path_mount(dead) {
             results.push(sub_paths::release(dead, live));
         }
     }

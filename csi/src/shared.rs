@@ -14,7 +14,7 @@ use crate::api::Kubernetes;
 use crate::cache::Cache;
 use crate::driver::Driver;
 use crate::error::{LastingFailures, Result};
-use crate::mirror::{Mirror, Source};
+use crate::mirror::{Mirror, MirrorSource};
 use crate::mount_table::MountTable;
 use crate::objects::{BoundClaim, Volume};
 use crate::volume_id::VolumeId;
@@ -92,7 +92,7 @@ struct Cluster {
 
 impl Cluster {
     fn watch(api: Kubernetes, longest_pause: Duration) -> Result<Self> {
-        let source = Source { api, longest_pause, consequence: CONSEQUENCE, on_change: Arc::new(|| ()) };
+        let source = MirrorSource { api, longest_pause, consequence: CONSEQUENCE, on_change: Arc::new(|| ()) };
         let volumes = Mirror::start(&source, Volume::of)?;
         let claims = Mirror::start(&source, BoundClaim::of)?;
         Ok(Self { api: source.api, volumes, claims })
@@ -125,7 +125,7 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
 fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Result<Vec<Result<()>>> {
     let locked: Vec<_> = ids.iter().filter_map(|id| Some((*id, driver.locks.try_lock(id).ok()?))).collect();
     let table = MountTable::read()?;
-    let unused: Vec<_> = locked.into_iter().filter(|(id, _)| table.user_of(id.as_str()).is_none()).collect();
+    let unused: Vec<_> = locked.into_iter().filter(|(id, _)| table.mount_using(id.as_str()).is_none()).collect();
     if unused.is_empty() {
         return Ok(Vec::new());
     }

@@ -36,7 +36,7 @@ impl SubPaths {
 }
 
 /// Returns whether kubelet has made this mount for a `subPath`, at `volume-subpaths/VOLUME/CONTAINER/INDEX`.
-pub(crate) fn is_kubelets(mount: &Mount) -> bool {
+pub(crate) fn is_sub_path_mount(mount: &Mount) -> bool {
     mount.path.ancestors().nth(3).is_some_and(|directory| directory.ends_with("volume-subpaths"))
 }
 

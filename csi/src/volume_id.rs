@@ -34,7 +34,7 @@ impl VolumeId {
     }
 
     /// The ID of a claim, or else of an inline volume, for node calls that do not say which kind they mean.
-    pub(crate) fn of_either(id: &str) -> Self {
+    pub(crate) fn of_claim_or_inline(id: &str) -> Self {
         Self::parse_claim(id).unwrap_or_else(|| Self::of_inline(id))
     }
 

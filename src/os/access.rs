@@ -89,44 +89,44 @@ impl Credentials {
     }
 
     /// Whether capabilities apply to a file with this owner. In a container they apply only to IDs that its mapping covers.
-    fn reaches(&self, uid: u32, gid: Option<u32>) -> bool {
+    fn capabilities_apply_to(&self, uid: u32, gid: Option<u32>) -> bool {
         let covers = |map: &Mapping| map.users.covers(uid) && gid.is_none_or(|gid| map.groups.covers(gid));
         self.mapping.as_ref().is_none_or(covers)
     }
 
     /// Whether a capability lets this user search directories whatever their permissions are.
     pub(crate) fn searches_everywhere(&self) -> bool {
-        self.overrides(SEARCH, libc::S_IFDIR)
+        self.capability_overrides(SEARCH, libc::S_IFDIR)
     }
 
-    fn has(&self, capability: u32) -> bool {
+    fn has_capability(&self, capability: u32) -> bool {
         self.capabilities >> capability & 1 != 0
     }
 
-    /// Whether the caller is a member of a group. If its supplementary groups are unknown, `unless_known` is assumed.
-    fn is_in(&self, gid: u32, unless_known: bool) -> bool {
+    /// Whether the caller is a member of a group. If its supplementary groups are unknown, `if_unknown` is assumed.
+    fn is_in_group(&self, gid: u32, if_unknown: bool) -> bool {
         let is_it = |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.on_files(*own)) == gid;
-        is_it(&self.gid) || self.groups.as_ref().map_or(unless_known, |groups| groups.iter().any(is_it))
+        is_it(&self.gid) || self.groups.as_ref().map_or(if_unknown, |groups| groups.iter().any(is_it))
     }
 
     /// Whether the caller is known to be a member of a group.
     pub fn is_member(&self, gid: u32) -> bool {
-        self.is_in(gid, false)
+        self.is_in_group(gid, false)
     }
 
     /// Whether the caller has all permissions in `wants`. With unknown groups, members and non-members must both have them.
     pub fn may(&self, wants: u32, guard: Guard<'_>) -> bool {
-        self.by_mode(wants, guard, false) && (self.groups.is_some() || self.by_mode(wants, guard, true))
-            || self.overrides(wants, guard.mode) && self.reaches(guard.uid, Some(guard.gid))
+        self.mode_allows(wants, guard, false) && (self.groups.is_some() || self.mode_allows(wants, guard, true))
+            || self.capability_overrides(wants, guard.mode) && self.capabilities_apply_to(guard.uid, Some(guard.gid))
     }
 
-    fn by_mode(&self, wants: u32, Guard { mode, uid, gid, acl }: Guard<'_>, unless_known: bool) -> bool {
+    fn mode_allows(&self, wants: u32, Guard { mode, uid, gid, acl }: Guard<'_>, if_unknown: bool) -> bool {
         let allows = |class: u32| mode >> (3 * class) & wants == wants;
         let user = self.uid_on_files();
         if user == uid {
             return allows(2);
         }
-        let is_member = |id| self.is_in(id, unless_known);
+        let is_member = |id| self.is_in_group(id, if_unknown);
         match acl {
             // If the mode has no group bits, the ACL grants nothing, and the kernel does not consult it.
             Some(acl) if mode & 0o070 != 0 => acl.grants(user, |id| is_member(id.unwrap_or(gid)), wants),
@@ -135,18 +135,18 @@ impl Credentials {
         }
     }
 
-    fn overrides(&self, wants: u32, mode: u32) -> bool {
+    fn capability_overrides(&self, wants: u32, mode: u32) -> bool {
         let is_directory = mode & libc::S_IFMT == libc::S_IFDIR;
         let runs_nothing = is_directory || wants & SEARCH == 0 || mode & 0o111 != 0;
         let only_looks = if is_directory { wants & WRITE == 0 } else { wants == READ };
-        (self.has(CAP_DAC_OVERRIDE) && runs_nothing) || (self.has(CAP_DAC_READ_SEARCH) && only_looks)
+        (self.has_capability(CAP_DAC_OVERRIDE) && runs_nothing) || (self.has_capability(CAP_DAC_READ_SEARCH) && only_looks)
     }
 
     /// Whether a directory's sticky bit lets the caller delete or replace an entry that belongs to `owner`.
     pub fn may_take(&self, directory: Guard<'_>, owner: u32) -> bool {
         directory.mode & libc::S_ISVTX == 0
             || [directory.uid, owner].contains(&self.uid_on_files())
-            || self.has(CAP_FOWNER) && self.reaches(owner, None)
+            || self.has_capability(CAP_FOWNER) && self.capabilities_apply_to(owner, None)
     }
 }
 

@@ -112,20 +112,20 @@ impl Number {
     }
 }
 
-fn cannot_part(e: impl Into<std::io::Error>) -> Error {
+fn unshare_error(e: impl Into<std::io::Error>) -> Error {
     Error::os("cannot give a thread its own descriptor table", e.into())
 }
 
 #[expect(unsafe_code, reason = "rustix leaves this to the caller who knows the descriptors")]
 fn unshare_descriptors() -> Result<()> {
     // SAFETY: the table is copied, for this thread only; whoever owns a descriptor has it in theirs.
-    unsafe { unshare_unsafe(UnshareFlags::FILES) }.map_err(cannot_part)
+    unsafe { unshare_unsafe(UnshareFlags::FILES) }.map_err(unshare_error)
 }
 
 /// Closes all descriptors but two, in a thread that has its own table.
 fn close_all_but(low: RawFd, high: RawFd) -> Result<()> {
     let gaps = [(0, low - 1), (low + 1, high - 1), (high + 1, RawFd::MAX)];
-    gaps.into_iter().filter(|(first, last)| first <= last).try_for_each(close).map_err(cannot_part)
+    gaps.into_iter().filter(|(first, last)| first <= last).try_for_each(close).map_err(unshare_error)
 }
 
 /// Closes the descriptors with the numbers from `first` to `last`.

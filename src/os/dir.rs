@@ -67,7 +67,7 @@ impl AsFd for Dir {
 }
 
 /// Calls `open` with O_NOATIME, or without it if that is refused: only the file's owner and root may use the flag.
-fn unmarked<T>(flags: OFlags, open: impl Fn(OFlags) -> rustix::io::Result<T>) -> rustix::io::Result<T> {
+fn with_noatime<T>(flags: OFlags, open: impl Fn(OFlags) -> rustix::io::Result<T>) -> rustix::io::Result<T> {
     match open(flags | OFlags::NOATIME) {
         Err(Errno::PERM) => open(flags),
         done => done,
@@ -98,7 +98,7 @@ impl Dir {
 
     /// Reopens a file for reading with O_NOATIME, where that is allowed, so that reads leave its access time unchanged.
     pub fn reopen_unmarked(file: &File) -> Result<File> {
-        unmarked(OFlags::RDONLY, |flags| reopen(file, flags))
+        with_noatime(OFlags::RDONLY, |flags| reopen(file, flags))
             .map_err(|e| Error::os("cannot reopen a value", e))
     }
 
@@ -176,7 +176,7 @@ impl Dir {
     /// [`Dir::read_dir`] and [`Dir::read_file`] open the names below it in the same way.
     pub fn open_unmarked(path: &Path) -> Result<Dir> {
         call!("open");
-        unmarked(DIRECTORY, |flags| rustix::fs::open(path, flags, Mode::empty()))
+        with_noatime(DIRECTORY, |flags| rustix::fs::open(path, flags, Mode::empty()))
             .map(Dir)
             .map_err(|e| Error::os(format!("cannot open directory {}", path.display()), e))
     }
@@ -193,7 +193,7 @@ impl Dir {
 
     fn read_below(&self, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>> {
         call!("open");
-        self.if_any("cannot open", name, unmarked(flags, |flags| self.open_beneath(name, flags, BENEATH)))
+        self.if_any("cannot open", name, with_noatime(flags, |flags| self.open_beneath(name, flags, BENEATH)))
     }
 
     /// Makes a new file, open for reading and writing; a name that is taken is [`crate::Kind::Exists`].
@@ -223,9 +223,9 @@ impl Dir {
 
     /// [`Dir::stat`] and [`Dir::hold`] with one lookup of the name.
     pub(crate) fn stat_and_hold(&self, name: impl AsRef<[u8]>) -> Result<Option<(Attr, Option<OwnedFd>)>> {
-        let Some(held) = self.hold(&name) else { return Ok(self.stat(name)?.map(|attr| (attr, None))) };
+        let Some(kept_open) = self.hold(&name) else { return Ok(self.stat(name)?.map(|attr| (attr, None))) };
         call!("stat");
-        Ok(Some((super::file::fstat(&held)?, Some(held))))
+        Ok(Some((super::file::fstat(&kept_open)?, Some(kept_open))))
     }
 
     /// Removes a file, and returns whether it existed.
@@ -235,7 +235,7 @@ impl Dir {
 
     /// Removes an empty directory, and returns whether it existed.
     pub fn rmdir(&self, name: impl AsRef<[u8]>) -> Result<bool> {
-        let _held = self.hold(&name);
+        let _kept_open = self.hold(&name);
         self.remove(name.as_ref(), AtFlags::REMOVEDIR)
     }
 
@@ -349,15 +349,15 @@ impl Dir {
             rustix::fs::fstatvfs(&self.0).map_err(|e| failed("cannot read the free space of", self, e))?;
         Ok(FsSpace {
             total_bytes: st.f_blocks.saturating_mul(st.f_frsize),
-            available_bytes: free_of(st.f_bavail, st.f_blocks).saturating_mul(st.f_frsize),
+            available_bytes: plausible_free(st.f_bavail, st.f_blocks).saturating_mul(st.f_frsize),
             total_inodes: st.f_files,
-            available_inodes: free_of(st.f_favail, st.f_files),
+            available_inodes: plausible_free(st.f_favail, st.f_files),
         })
     }
 }
 
 /// The free part of `total`. A full XFS briefly reports a negative number, which wraps to more than the total.
-fn free_of(free: u64, total: u64) -> u64 {
+fn plausible_free(free: u64, total: u64) -> u64 {
     if free > total { 0 } else { free }
 }
 
@@ -367,7 +367,7 @@ mod tests {
 
     #[test]
     fn a_negative_number_of_free_blocks_is_none() {
-        assert_eq!([0, 7, 100, (-32_i64) as u64].map(|free| free_of(free, 100)), [0, 7, 100, 0]);
+        assert_eq!([0, 7, 100, (-32_i64) as u64].map(|free| plausible_free(free, 100)), [0, 7, 100, 0]);
     }
 
     #[test]

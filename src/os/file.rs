@@ -382,7 +382,7 @@ pub enum XattrMode {
 }
 
 /// Calls `call` with an xattr's name. Before Linux 6.6 tmpfs refuses `user.` names, so root prefixes `trusted.` there.
-fn by_name<T>(
+fn with_xattr_name<T>(
     fd: impl AsFd,
     name: &str,
     mut call: impl FnMut(&str) -> rustix::io::Result<T>,
@@ -402,7 +402,7 @@ const TRUSTED: &str = "trusted.";
 pub fn xattr_get(fd: impl AsFd, name: &str, max_bytes: usize) -> Result<Option<Vec<u8>>> {
     call!("getxattr");
     let mut buf = Vec::with_capacity(max_bytes);
-    match by_name(&fd, name, |name| {
+    match with_xattr_name(&fd, name, |name| {
         rustix::fs::fgetxattr(&fd, name, rustix::buffer::spare_capacity(&mut buf))
     }) {
         Ok(_) => Ok(Some(buf)),
@@ -419,7 +419,7 @@ pub fn xattr_set(fd: impl AsFd, name: &str, value: &[u8], mode: XattrMode) -> Re
         XattrMode::Create => XattrFlags::CREATE,
         XattrMode::Replace => XattrFlags::REPLACE,
     };
-    by_name(&fd, name, |name| rustix::fs::fsetxattr(&fd, name, value, flags))
+    with_xattr_name(&fd, name, |name| rustix::fs::fsetxattr(&fd, name, value, flags))
         .map_err(|e| failed(format!("cannot set attribute {name} of"), &fd, e))
 }
 
@@ -445,7 +445,7 @@ pub fn xattr_list(fd: impl AsFd) -> Result<Vec<String>> {
 /// Removes an extended attribute, and returns whether it was set.
 pub fn xattr_remove(fd: impl AsFd, name: &str) -> Result<bool> {
     call!("removexattr");
-    match by_name(&fd, name, |name| rustix::fs::fremovexattr(&fd, name)) {
+    match with_xattr_name(&fd, name, |name| rustix::fs::fremovexattr(&fd, name)) {
         Ok(()) => Ok(true),
         Err(Errno::NODATA) => Ok(false),
         Err(e) => Err(failed(format!("cannot remove attribute {name} of"), &fd, e)),

@@ -44,12 +44,12 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let kind = if said.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
-    let why = if said.contains("not found in") {
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let kind = if stderr.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
+    let why = if stderr.contains("not found in") {
         "only root and the user who mounted it may unmount it"
     } else {
-        &said
+        &stderr
     };
     Err(Error::new(kind, format!("{what}: {why}")))
 }

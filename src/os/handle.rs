@@ -20,7 +20,7 @@ const READ: i32 = libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_C
 
 /// `struct file_handle`.
 #[repr(C)]
-struct Raw {
+struct RawHandle {
     length: u32,
     kind: i32,
     bytes: [u8; LONG_BYTES],
@@ -115,7 +115,7 @@ impl Handles {
         let Some(on) = self.on.as_ref().filter(|_| handle.is_known()) else { return Ok(None) };
         let (front, back) = handle.bytes.split_at(SUBVOLUME.start);
         let length = u32::from(handle.length) + self.subvolume.len() as u32;
-        let mut raw = Raw { length, kind: handle.kind.into(), bytes: [0; LONG_BYTES] };
+        let mut raw = RawHandle { length, kind: handle.kind.into(), bytes: [0; LONG_BYTES] };
         raw.bytes
             .iter_mut()
             .zip(front.iter().chain(&self.subvolume).chain(back))
@@ -125,7 +125,7 @@ impl Handles {
 
     /// Like [`Handles::of`], for a handle of any length. Its first byte is its kind.
     pub(crate) fn long_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
-        let raw = self.on.as_ref().and_then(|_| Raw::of(file))?;
+        let raw = self.on.as_ref().and_then(|_| RawHandle::of(file))?;
         Some([&[raw.kind.try_into().ok()?], raw.bytes.get(..raw.length as usize)?].concat())
     }
 
@@ -133,16 +133,16 @@ impl Handles {
     pub(crate) fn open_long(&self, handle: &[u8]) -> Result<Option<File>> {
         let parts = handle.split_first().filter(|(_, bytes)| bytes.len() <= LONG_BYTES);
         let Some((on, (kind, bytes))) = self.on.as_ref().zip(parts) else { return Ok(None) };
-        let mut raw = Raw { length: bytes.len() as u32, kind: (*kind).into(), bytes: [0; LONG_BYTES] };
+        let mut raw = RawHandle { length: bytes.len() as u32, kind: (*kind).into(), bytes: [0; LONG_BYTES] };
         raw.bytes[..bytes.len()].copy_from_slice(bytes);
         raw.open(on, READ)
     }
 }
 
-impl Raw {
+impl RawHandle {
     #[expect(unsafe_code, reason = "rustix does not have this call")]
     fn of(file: impl AsFd) -> Option<Self> {
-        let mut raw = Raw { length: LONG_BYTES as u32, kind: 0, bytes: [0; LONG_BYTES] };
+        let mut raw = RawHandle { length: LONG_BYTES as u32, kind: 0, bytes: [0; LONG_BYTES] };
         let mut mount = 0;
         let file = file.as_fd().as_raw_fd();
         // SAFETY: the path is a string that ends, the handle has room for `length` bytes, and the mount's number is an integer.

@@ -99,16 +99,16 @@ impl Container {
     }
 
     #[expect(unsafe_code, reason = "rustix does not have statmount(2)")]
-    fn describe(self, mount: u64, wanted: u32) -> Option<Description> {
+    fn describe(self, mount: u64, wanted: u32) -> Option<StatmountReply> {
         let request = self.request(mount, wanted.into());
-        // SAFETY: a Description consists of integers, so any bytes are valid. statmount writes at most the given size.
+        // SAFETY: the reply consists of integers, so any bytes are valid. statmount writes at most the given size.
         unsafe {
-            let mut reply: Description = std::mem::zeroed();
+            let mut reply: StatmountReply = std::mem::zeroed();
             let done = libc::syscall(
                 __NR_statmount as _,
                 &raw const request,
                 &raw mut reply,
-                size_of::<Description>(),
+                size_of::<StatmountReply>(),
                 0,
             );
             (done == 0).then_some(reply)
@@ -118,12 +118,12 @@ impl Container {
 
 /// A reply of statmount(2).
 #[repr(C)]
-struct Description {
+struct StatmountReply {
     head: statmount,
     strings: [u8; MOST_MAP_BYTES],
 }
 
-impl Description {
+impl StatmountReply {
     /// `None` for a mount that is not idmapped.
     fn mapping(&self) -> Option<Mapping> {
         let map = |offset: u32, count: u32| {

@@ -28,7 +28,7 @@ pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
     1 << 31 | random.unwrap_or(u32::MAX) >> 2
 });
 /// The capabilities that bar a borrower: `CAP_DAC_READ_SEARCH` opens any file by handle, `CAP_LEASE` leases any file.
-const DANGEROUS: u64 = 1 << 2 | 1 << 28;
+const BARRED_CAPABILITIES: u64 = 1 << 2 | 1 << 28;
 
 /// The user namespace that defines the mount's idmapping.
 pub(crate) struct Users(File);
@@ -137,7 +137,7 @@ pub(crate) fn may_borrow(tid: u32) -> bool {
     let status = ThreadStatus::of(tid);
     let Some((permitted, effective)) = status.mask("CapPrm").zip(status.mask("CapEff")) else { return false };
     // With CAP_SYS_ADMIN a thread is an administrator, or has its capabilities only in a user namespace of its own.
-    permitted & DANGEROUS == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
+    permitted & BARRED_CAPABILITIES == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::error::{Error, Kind, Result};
 /// `MOVE_MOUNT_BENEATH`, of Linux 6.5.
 const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
 /// The options that the kernel applies to the superblock, rather than to one mount of it.
-const OF_THE_FILESYSTEM: [&str; 3] = ["ro", "sync", "dirsync"];
+const SUPERBLOCK_OPTIONS: [&str; 3] = ["ro", "sync", "dirsync"];
 
 /// Creates a FUSE mount for the connection `device` that is not attached to any mountpoint yet.
 pub(crate) fn detached(
@@ -40,7 +40,7 @@ pub(crate) fn detached(
         fsconfig_set_flag(context.as_fd(), "allow_other")?;
     }
     let has = |option: &str| settings.kernel_options.iter().any(|o| o == option);
-    for option in OF_THE_FILESYSTEM.into_iter().filter(|option| has(option)) {
+    for option in SUPERBLOCK_OPTIONS.into_iter().filter(|option| has(option)) {
         fsconfig_set_flag(context.as_fd(), option)?;
     }
     fsconfig_create(context.as_fd())?;

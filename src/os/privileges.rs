@@ -39,7 +39,7 @@ const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_PTRACE)
     .union(CapabilitySet::SYS_RESOURCE);
 /// Needed for a hand-over, whose answers pass through a socket with a buffer above the system's limit (SO_SNDBUFFORCE).
-const USED_TO_HAND_ON: CapabilitySet = CapabilitySet::NET_ADMIN;
+const USED_FOR_HAND_OVER: CapabilitySet = CapabilitySet::NET_ADMIN;
 /// The options of `docker run` that let a container mount. Docker's AppArmor profile forbids all mounts.
 /// The last two capabilities let the daemon recognise a killed writer, and hand its mount over.
 pub(crate) const CONTAINER_OPTIONS: &str = "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cap-add SYS_PTRACE --cap-add NET_ADMIN";
@@ -49,9 +49,9 @@ pub(crate) const CONTAINER_OPTIONS: &str = "--device /dev/fuse --cap-add SYS_ADM
 /// fusermount3.
 pub(crate) fn keep_what_a_daemon_uses(is_supervised: bool) {
     if is_root() {
-        keep(if is_supervised { USED | USED_TO_HAND_ON } else { USED });
+        keep(if is_supervised { USED | USED_FOR_HAND_OVER } else { USED });
     }
-    tell("cannot turn off core dumps", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
+    warn_on_failure("cannot turn off core dumps", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
 }
 
 pub(crate) fn is_root() -> bool {
@@ -76,17 +76,17 @@ pub(crate) fn keep_none() {
 
 /// Drops all capabilities except `used`, and sets no_new_privs, so that no program started later gains any.
 fn keep(used: CapabilitySet) {
-    tell("cannot set no_new_privs", rustix::thread::set_no_new_privs(true));
+    warn_on_failure("cannot set no_new_privs", rustix::thread::set_no_new_privs(true));
     let kept = rustix::thread::capabilities(None).and_then(|has| {
         let kept = has.permitted & used;
         let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
         rustix::thread::set_capabilities(None, sets)
     });
-    tell("cannot drop its unneeded capabilities", kept);
+    warn_on_failure("cannot drop its unneeded capabilities", kept);
 }
 
 /// Only logs a failure, since serving the mount matters more than dropping privileges.
-fn tell(what: &str, done: rustix::io::Result<()>) {
+fn warn_on_failure(what: &str, done: rustix::io::Result<()>) {
     if let Err(e) = done {
         log::warn!("this process {what}: {e}");
     }

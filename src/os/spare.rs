@@ -22,14 +22,14 @@ pub(crate) fn is_xfs(fd: impl AsFd) -> bool {
 
 /// Extends a file to `bytes` allocated bytes, as far as the disk has room, and returns whether it has them all.
 pub(crate) fn hold_blocks(file: &File, bytes: u64) -> bool {
-    let Ok(mut held) = file.metadata().map(|found| found.len()) else { return false };
+    let Ok(mut reserved) = file.metadata().map(|found| found.len()) else { return false };
     let mut step = bytes;
-    while held < bytes && step >= LEAST_STEP_BYTES {
-        let length = step.min(bytes - held);
-        match rustix::fs::fallocate(file, FallocateFlags::empty(), held, length) {
-            Ok(()) => held += length,
+    while reserved < bytes && step >= LEAST_STEP_BYTES {
+        let length = step.min(bytes - reserved);
+        match rustix::fs::fallocate(file, FallocateFlags::empty(), reserved, length) {
+            Ok(()) => reserved += length,
             Err(_) => step /= 2,
         }
     }
-    held >= bytes
+    reserved >= bytes
 }

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// After this many operations in a row without a wait, the next is expected not to wait.
-const IN_A_ROW: u32 = 16;
+const SLOW_AFTER_WAIT: u32 = 16;
 /// After this many brief operations in a row, only the clock is read, which saves the calls of getrusage(2).
-const WATCHED: u32 = 16;
+const WATCHED_AFTER_LONG: u32 = 16;
 /// Without getrusage(2), an operation counts as having waited if it took this many times the `brief` duration.
-const SURELY_WAITED: u32 = 8;
+const SURE_WAIT_FACTOR: u32 = 8;
 
 /// The recent history of one kind of operation, which predicts whether the next will wait.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ fn count_down(counter: &AtomicU32) {
 impl Pace {
     /// An operation that ends within `brief` does not count as a wait, even if it slept on a lock.
     pub fn new(brief: Duration) -> Pace {
-        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(WATCHED) }
+        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(WATCHED_AFTER_LONG) }
     }
 
     /// Whether the next operation is likely to finish without a wait.
@@ -40,24 +40,24 @@ impl Pace {
 
     /// Records that an operation has waited, or is still waiting.
     pub fn note_wait(&self) {
-        self.slow.store(IN_A_ROW, Ordering::Relaxed);
+        self.slow.store(SLOW_AFTER_WAIT, Ordering::Relaxed);
     }
 
     /// Runs one operation, and records whether it had to wait.
     pub fn of<T>(&self, work: impl FnOnce() -> T) -> T {
-        let before = (self.watched.load(Ordering::Relaxed) > 0).then(times_waited);
+        let before = (self.watched.load(Ordering::Relaxed) > 0).then(voluntary_switches);
         let begun = Instant::now();
         let done = work();
         let took = begun.elapsed();
         let is_long = took > self.brief;
         if is_long {
-            self.watched.store(WATCHED, Ordering::Relaxed);
+            self.watched.store(WATCHED_AFTER_LONG, Ordering::Relaxed);
         } else {
             count_down(&self.watched);
         }
         let has_waited = || match before {
-            Some(before) => times_waited() != before,
-            None => took / SURELY_WAITED > self.brief,
+            Some(before) => voluntary_switches() != before,
+            None => took / SURE_WAIT_FACTOR > self.brief,
         };
         if is_long && has_waited() {
             self.note_wait();
@@ -70,7 +70,7 @@ impl Pace {
 
 /// The calling thread's voluntary context switches: how often it has waited for a disk, a lock or another thread.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
-fn times_waited() -> i64 {
+fn voluntary_switches() -> i64 {
     // SAFETY: numbers are what the structure consists of, and 0 is one of each kind; the call writes nothing else.
     let (done, usage) = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn the_first_wait_after_a_long_calm_counts() {
         let mut pace = Pace::new(Duration::MAX);
-        (0..WATCHED).for_each(|_| pace.of(|| ()));
+        (0..WATCHED_AFTER_LONG).for_each(|_| pace.of(|| ()));
         assert_eq!(*pace.watched.get_mut(), 0);
         pace.brief = Duration::ZERO;
         pace.of(wait);
@@ -110,7 +110,7 @@ mod tests {
         pace.of(|| ());
         assert!(pace.is_quick());
         pace.of(wait);
-        for _ in 0..IN_A_ROW {
+        for _ in 0..SLOW_AFTER_WAIT {
             assert!(!pace.is_quick());
             pace.of(|| ());
         }

@@ -8,14 +8,14 @@ use crate::error::{Error, Result};
 
 /// The magic numbers of ext4 and XFS. They have one journal, and a commit first flushes all content whose writeback has
 /// ended. A writeback ends only once the content's location is in the journal.
-const JOURNALED: [i64; 2] = [0xEF53, 0x5846_5342];
+const JOURNALED_FILESYSTEMS: [i64; 2] = [0xEF53, 0x5846_5342];
 
 /// Writes a file's content back, so that no later change of the filesystem reaches the disk without it. On ext4 and XFS the
 /// journal keeps that order, so no commit is needed. Other filesystems get an fdatasync(2).
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 pub fn write_out(fd: impl AsFd) -> Result<()> {
     let kind = rustix::fs::fstatfs(&fd).map_err(|e| failed("cannot query the filesystem of", &fd, e))?.f_type;
-    if !JOURNALED.contains(&(kind as i64)) {
+    if !JOURNALED_FILESYSTEMS.contains(&(kind as i64)) {
         return sync_data(fd);
     }
     crate::at_once::blocks("fdatasync");

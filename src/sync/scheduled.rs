@@ -18,7 +18,7 @@ use shuttle::{Config, MaxSteps, Runner};
 const MOST_POINTS: usize = 20_000;
 /// How long a thread really blocks on a lock that it has tried many times. The lock's holder may be a preempted thread
 /// outside the schedule, and the schedule would use up its points meanwhile.
-const OUTSIDE_HOLDER: Duration = Duration::from_millis(300);
+const OUTSIDE_HOLDER_WAIT: Duration = Duration::from_millis(300);
 
 fn is_scheduled() -> bool {
     shuttle::current::try_get_current_task().is_some()
@@ -64,7 +64,7 @@ impl<T: ?Sized> Mutex<T> {
         point();
         for tries in (1..).take_while(|_| is_scheduled()) {
             let waits = tries % (MOST_POINTS / 10) == 0;
-            match if waits { self.0.try_lock_for(OUTSIDE_HOLDER) } else { self.0.try_lock() } {
+            match if waits { self.0.try_lock_for(OUTSIDE_HOLDER_WAIT) } else { self.0.try_lock() } {
                 Some(guard) => return guard,
                 None => shuttle::thread::yield_now(),
             }
@@ -82,7 +82,7 @@ impl<T: ?Sized> Mutex<T> {
 pub struct Condvar {
     waiting: parking_lot::Condvar,
     /// How many notifications there have been. Waiters in a schedule poll this number.
-    told: AtomicU64,
+    notifications: AtomicU64,
 }
 
 /// Whether a wait ended by its timeout.
@@ -97,7 +97,7 @@ impl WaitTimeoutResult {
 
 impl Condvar {
     pub const fn new() -> Self {
-        Condvar { waiting: parking_lot::Condvar::new(), told: AtomicU64::new(0) }
+        Condvar { waiting: parking_lot::Condvar::new(), notifications: AtomicU64::new(0) }
     }
 
     pub fn notify_one(&self) {
@@ -106,7 +106,7 @@ impl Condvar {
 
     pub fn notify_all(&self) {
         point();
-        self.told.fetch_add(1, Ordering::SeqCst);
+        self.notifications.fetch_add(1, Ordering::SeqCst);
         self.waiting.notify_all();
     }
 
@@ -115,10 +115,10 @@ impl Condvar {
             return self.waiting.wait(guard);
         }
         let mutex = MutexGuard::mutex(guard);
-        let told = self.told.load(Ordering::SeqCst);
+        let notifications = self.notifications.load(Ordering::SeqCst);
         // `unlocked` locks the mutex again with a real, blocking call, so wait until the mutex is free too.
         MutexGuard::unlocked(guard, || {
-            while self.told.load(Ordering::SeqCst) == told || mutex.is_locked() {
+            while self.notifications.load(Ordering::SeqCst) == notifications || mutex.is_locked() {
                 shuttle::thread::yield_now();
             }
         });
