@@ -1,8 +1,26 @@
-//! The agent: what is pending at the ledger is applied to the store, acknowledged, and the scope opened again.
+//! The agent carries out removals on this host's store. `ledger/mod.rs` defines requests and generations.
 //!
-//! One thread looks at the ledger whenever something may have changed and starts an attempt a scope; attempts run on
-//! threads of their own, so that one tenant's long or failing removal holds up no other. A global removal runs alone.
-//! A failed attempt is repeated with growing pauses until it succeeds.
+//! A removal clears a *scope*, which is one tenant or all tenants. It takes these steps:
+//!
+//! 1. **Record.** The host that is asked writes the request durably to the ledger (`Removals::submit`).
+//! 2. **Accept.** Each host closes the *fence* of every tenant in the scope, which hides its keys and blocks its writers.
+//!    The asked host answers the caller only then. The other hosts of a fleet accept when they see the request.
+//! 3. **Apply.** `Removing::remove` waits for the changes under way, moves the scope's files to the trash, deletes them,
+//!    verifies the result and syncs. A *logical* removal, unlike a *physical* one, empties the trash later.
+//! 4. **Mark.** The store writes the *marker*, its own durable note that it has applied this generation.
+//! 5. **Acknowledge.** The agent tells the ledger. The request is complete once all its target stores have done so.
+//! 6. **Open.** The agent opens the fences without waiting for other hosts. Each tenant continues in a new, empty epoch.
+//!
+//! Steps 3 to 6 are one *attempt*. If it fails, the fences stay closed, and it is repeated with growing pauses.
+//! Fences exist only in memory, so a start closes every scope that is pending in the ledger before it mounts.
+//!
+//! - After a crash before the marker, the request is still pending, and the agent repeats step 3, which is idempotent.
+//! - After a crash between the marker and the acknowledgement, the request is still pending too, so no new value can be
+//!   written. The agent finds the marker, deletes nothing, and does only steps 5 and 6.
+//! - After a crash that follows the acknowledgement, nothing is pending, and the scope starts open.
+//!
+//! One thread reads the ledger whenever it may have changed, and starts one attempt for each pending scope. Each attempt
+//! has its own thread, so that one tenant's long or failing removal delays no other. A global removal runs alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -20,22 +38,22 @@ use crate::store::removal::remove::ScopeState;
 use crate::store::{FeedEvent, Store};
 use crate::sync::spawn;
 
-/// What the status says of a ledger that cannot be asked.
+/// The text of the status's `last_error` while the ledger cannot be read.
 const LOOKING: &str = "cannot check the ledger for pending removals";
 
 #[derive(Debug)]
 pub(super) struct Agent {
-    /// Given back before the store, whose lock keeps others from its file.
+    /// Dropped before `store`, whose lock keeps other processes out of the ledger's file. Keep this order.
     ledger: Arc<dyn Ledger>,
     /// `None` outside a fleet.
     membership: Option<Membership>,
     store: Arc<Store>,
     work: Mutex<Work>,
     changed: Condvar,
-    /// Why the ledger cannot be asked.
+    /// The error of the last read of the ledger, if it failed, and since when such reads fail.
     asking: Lasting,
-    /// The scopes whose removal is being accepted. Hiding their keys takes time, and until that is over no attempt at an overlapping
-    /// scope may begin and no other caller for one may be answered.
+    /// The scopes whose removal is being accepted. Hiding their keys takes time. Until that is done, no attempt at an
+    /// overlapping scope may begin, and no other caller who asks for such a scope may be answered.
     accepting: Mutex<BTreeSet<Scope>>,
     accepted: Condvar,
 }
@@ -45,41 +63,41 @@ struct Work {
     woken: bool,
     stop: bool,
     ended: bool,
-    /// Attempts under way.
+    /// The scope and generation of each attempt that is under way.
     running: BTreeMap<Scope, Generation>,
-    /// Failed attempts in a row, and when the next one is due.
+    /// For each scope whose last attempt failed: the number of failures in a row, and when the next attempt is due.
     failed: BTreeMap<Scope, Pause>,
-    /// The highest generations whose scopes were opened again here. The global one also stands for dropped tenants.
+    /// For each scope, the highest generation after which this host reopened it. The global entry covers forgotten tenants.
     opened: Applied,
-    /// Requests that are not complete.
+    /// The requests that are not complete, or whose scope is still closed on this host.
     open: BTreeMap<Generation, Scope>,
-    /// The ledger may know others, or that one is complete.
+    /// Whether the list above may be outdated, and must be read from the ledger again.
     uncounted: bool,
-    /// The highest generation, as a ledger that answers said last.
+    /// The highest generation that the ledger last reported. `None` while the ledger does not answer.
     heard: Option<Generation>,
-    /// The highest that was ever heard of: what a ledger that nobody else writes to still has, whether it answers or not.
+    /// The highest generation ever seen. A local ledger has no other writer, so this is right even while it cannot be read.
     newest: Generation,
-    /// How often `open` was changed: what the ledger said before the last change does not count.
+    /// Counts the changes of the unfinished requests, so that an answer of the ledger that predates a change is discarded.
     changes: u64,
-    /// The trash may hold what no removal waits for.
+    /// Whether the trash may hold files that no attempt will delete, as after a logical removal or a start.
     garbage: bool,
     collecting: bool,
     collect_after: Option<Pause>,
-    /// What is due of the dropping of deleted tenants, and whether a thread is at it.
+    /// Which rows of deleted tenants are due to be dropped from the ledger, and whether a thread is dropping some now.
     to_drop: Option<Dropping>,
     is_dropping: bool,
     listeners: Vec<Listener>,
 }
 
-/// Where the rows of deleted tenants are dropped.
+/// Whose rows of deleted tenants are to be dropped from the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Dropping {
     OfThisStore,
-    /// Also the floors in a fleet's ledger, for which one host reads the tenants of all.
+    /// Also the fleet's floors (highest requested generations). For that, this host reads the tenant lists of all hosts.
     OfAll,
 }
 
-/// Is called with each generation whose attempt has ended, until it returns `false`.
+/// A callback that gets each generation whose attempt has ended. It is removed when it returns `false`.
 struct Listener(Box<dyn Fn(Generation) -> bool + Send>);
 
 impl std::fmt::Debug for Listener {
@@ -107,8 +125,8 @@ impl Pause {
 }
 
 impl Work {
-    /// What can be attempted now. A global removal waits for those under way, and everything else waits for it: what
-    /// is older it takes along, what is newer comes after it.
+    /// Returns the pending removals whose attempt can start now. A global removal waits for the attempts under way, and all
+    /// others wait for it: it also covers the older requests, and the newer ones must follow it.
     fn startable(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
         let is_due = |p: &&Pending| Pause::is_over(self.failed.get(&p.scope), now);
         if let Some(global) = pending.iter().find(|p| p.scope == Scope::Global) {
@@ -123,14 +141,14 @@ impl Work {
         due.take(idle).cloned().collect()
     }
 
-    /// When the next pause ends of those that were not over when last looked at. What was due then and could not start
-    /// waits for an attempt, whose end is told.
+    /// When the next retry is due, among those that were not yet due at `looked`. A retry that was due then but could not
+    /// start is waiting for another attempt, whose end wakes the agent anyway.
     fn next_due(&self, looked: Instant) -> Option<Instant> {
         let pauses = self.failed.values().chain(&self.collect_after).map(|p| p.until);
         pauses.filter(|until| *until > looked).min()
     }
 
-    /// Open requests that a removal settles, one way or the other.
+    /// The unfinished requests that an attempt at `scope` and `generation` covers, whether it succeeds or fails.
     fn settled_by(&self, scope: &Scope, generation: Generation) -> Vec<Generation> {
         let covered = self.open.range(..=generation).filter(|(_, of)| scope.includes(of));
         covered.map(|(generation, _)| *generation).collect()
@@ -147,7 +165,7 @@ impl Work {
         self.tell(&settled);
     }
 
-    /// The ledger answers. Where it did not before, what could not be acknowledged has paused for long enough.
+    /// Notes an answer of the ledger. The first answer after an outage makes all failed attempts due at once.
     fn hear(&mut self, highest: Generation) {
         self.newest = self.newest.max(highest);
         if self.heard.replace(highest).is_none() {
@@ -155,7 +173,7 @@ impl Work {
         }
     }
 
-    /// Forgets the tenants whose last removal the baseline has passed. A scope that is still closed says so itself.
+    /// Forgets the tenants whose last removal is at or below the baseline. The store still knows which scopes are closed.
     fn forget_opened(&mut self, baseline: Generation) {
         self.opened.advance(&Scope::Global, baseline);
         self.opened.tenants.retain(|_, generation| *generation > baseline);
@@ -169,7 +187,7 @@ impl Work {
 }
 
 impl Agent {
-    /// `acked` is what this storage had acknowledged when the store was opened: of that nothing is closed.
+    /// Starts the agent's threads. `acked` is what the store had acknowledged when it was opened, so those scopes are open.
     pub(super) fn start(
         store: Arc<Store>,
         ledger: Arc<dyn Ledger>,
@@ -178,7 +196,7 @@ impl Agent {
     ) -> Result<Arc<Agent>> {
         let highest = ledger.highest().ok();
         let heard = ledger.poll_every().and(highest);
-        // A coordinator has answered by now, and may be silent again: the store is open, and the agent asks until it hears.
+        // The coordinator may have become unreachable since the store was opened. The agent then asks again later.
         let open = match ledger.unfinished() {
             Err(e) if e.kind() == Kind::Unreachable => None,
             asked => Some(asked?),
@@ -216,7 +234,7 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Ends attempts where they are, and waits for that.
+    /// Interrupts the running attempts, and waits until they and the agent's main thread have ended.
     pub(super) fn stop(&self) {
         self.store.removing().stop_removals();
         let mut work = self.work.lock();
@@ -227,13 +245,13 @@ impl Agent {
         }
     }
 
-    /// Has the agent look at the ledger.
+    /// Makes the agent read the ledger now.
     pub(super) fn wake(&self) {
         self.work.lock().woken = true;
         self.changed.notify_all();
     }
 
-    /// A request was made. It may be settled by now: then nobody comes back to it but the next count.
+    /// Starts to track a request that was just submitted. If it has already finished, the next recount drops it.
     pub(super) fn take_on(&self, request: &Request) {
         {
             let mut work = self.work.lock();
@@ -258,15 +276,15 @@ impl Agent {
         self.changed.notify_all();
     }
 
-    /// What the ledger says may have changed by another way than an attempt: a submission failed, perhaps only to be
-    /// answered; another storage acknowledged, or was retired.
+    /// Makes the agent reread the unfinished requests, because the ledger may have changed without an attempt: a submission
+    /// failed but may be recorded, or another store has acknowledged or was retired.
     pub(super) fn look_for_changes(&self) {
         let mut work = self.work.lock();
         (work.uncounted, work.woken) = (true, true);
         self.changed.notify_all();
     }
 
-    /// Has the rows of deleted tenants dropped that this store can drop by itself.
+    /// Asks for the dropping of those rows of deleted tenants that concern only this store.
     pub(super) fn drop_deleted_tenants(&self) {
         let mut work = self.work.lock();
         work.to_drop.get_or_insert(Dropping::OfThisStore);
@@ -274,7 +292,7 @@ impl Agent {
         self.changed.notify_all();
     }
 
-    /// Ends the pauses of a scope and of those that include it, or of all.
+    /// Retries at once the failed removals that include `scope`, or all of them for `None`. Returns their number.
     pub(super) fn retry(&self, scope: Option<&Scope>) -> usize {
         let mut work = self.work.lock();
         let waited = work.failed.len();
@@ -289,7 +307,7 @@ impl Agent {
         self.work.lock().listeners.push(Listener(Box::new(listener)));
     }
 
-    /// Requests that are not complete; of a tenant, those that include it.
+    /// The number of unfinished requests. With a tenant, only those whose scope includes that tenant count.
     pub(super) fn open_count(&self, tenant: Option<&Tenant>) -> usize {
         let open = &self.work.lock().open;
         tenant.map_or(open.len(), |tenant| open.values().filter(|of| of.includes_tenant(tenant)).count())
@@ -299,12 +317,12 @@ impl Agent {
         self.work.lock().open.clone()
     }
 
-    /// Whether an attempt is under way that a request is part of.
+    /// Whether an attempt is under way that covers the request with this scope and generation.
     pub(super) fn is_running(&self, scope: &Scope, generation: Generation) -> bool {
         self.work.lock().is_running(scope, generation)
     }
 
-    /// The closed scope whose removal a request is part of.
+    /// The state of the closed scope whose removal covers the request with this scope and generation.
     pub(super) fn covering(&self, scope: &Scope, generation: Generation) -> Option<ScopeState> {
         [&Scope::Global, scope]
             .into_iter()
@@ -312,8 +330,8 @@ impl Agent {
             .find(|s| s.generation >= generation)
     }
 
-    /// Whether a removal still keeps a scope closed here that a request is part of: the request is not over then, though every
-    /// storage may have acknowledged it.
+    /// Whether this request's scope is still closed on this host. If so, the request is not finished here, even if every
+    /// store has acknowledged it.
     pub(super) fn holds(&self, scope: &Scope, generation: Generation) -> bool {
         self.is_held(&self.work.lock(), scope, generation)
     }
@@ -321,13 +339,13 @@ impl Agent {
     fn is_held(&self, work: &Work, scope: &Scope, generation: Generation) -> bool {
         let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.removing().scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
-        // What was opened since may be closed again, for a later request.
+        // A scope that was reopened after this request may be closed again for a later request, which does not count.
         let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
-        // The opening goes on after the fences are open.
+        // An attempt still has work to do after it has opened the fences.
         is_closed || !is_opened && work.is_running(scope, generation)
     }
 
-    /// An acknowledged removal lets go of its scope.
+    /// Opens the fences of a scope whose removal is acknowledged (step 6).
     fn open(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.store.removing().open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
@@ -340,7 +358,7 @@ impl Agent {
             {
                 let mut work = self.work.lock();
                 while !work.woken && !work.stop {
-                    // What others do wakes nobody here.
+                    // Other hosts change a shared ledger without waking this thread, so it polls.
                     let polled = self.ledger.poll_every().map(|pause| looked + pause);
                     match work.next_due(looked).into_iter().chain(polled).min() {
                         None => self.changed.wait(&mut work),
@@ -351,7 +369,7 @@ impl Agent {
                         }
                     }
                 }
-                // It was an interval that ended, or it may just as well have been.
+                // Another host may have completed a request since the last round, whatever has woken this thread.
                 work.uncounted |= self.ledger.poll_every().is_some() && !work.open.is_empty();
                 work.woken = false;
                 if work.stop {
@@ -387,7 +405,7 @@ impl Agent {
         Ok(standing)
     }
 
-    /// How this storage stands, at a ledger that has what this storage was asked for.
+    /// Returns this store's progress in the ledger. Fails if the ledger has lost a request that this store has seen.
     pub(super) fn require_no_loss(&self) -> Result<StorageProgress> {
         let storage = self.store.storage();
         let standing = self.standing()?;
@@ -395,7 +413,7 @@ impl Agent {
         Ok(standing)
     }
 
-    /// Why nothing is heard of the ledger, and since when.
+    /// Why the ledger cannot be read, and since when.
     pub(super) fn trouble(&self) -> Option<Trouble> {
         self.asking.now()
     }
@@ -408,15 +426,15 @@ impl Agent {
         self.work.lock().newest
     }
 
-    /// Closes every scope that is pending, also where its removal is not due yet.
+    /// Closes the scope of every pending removal, even if its next attempt is not due yet.
     pub(super) fn accept_pending(&self) -> Result<()> {
         self.accept(&self.require_no_loss()?.pending);
-        // The agent may have passed over them meanwhile.
+        // The agent's thread skips a removal while another thread is accepting it, so it must look again.
         self.wake();
         Ok(())
     }
 
-    /// Makes requests a boundary on this host, wherever they were submitted.
+    /// Accepts these removals on this host (step 2), whichever host they were submitted to.
     pub(super) fn accept(&self, pending: &[Pending]) {
         for removal in pending {
             let mut accepting = self.accepting.lock();
@@ -426,7 +444,7 @@ impl Agent {
         }
     }
 
-    /// Accepts a removal, unless another thread is accepting one of an overlapping scope; whether it is accepted.
+    /// Accepts a removal and returns `true`, unless another thread is accepting one with an overlapping scope.
     fn try_accept(&self, accepting: &mut MutexGuard<'_, BTreeSet<Scope>>, removal: &Pending) -> bool {
         let Pending { scope, generation, .. } = removal;
         if accepting.iter().any(|other| other.includes(scope) || scope.includes(other)) {
@@ -436,7 +454,7 @@ impl Agent {
             accepting.insert(scope.clone());
             MutexGuard::unlocked(accepting, || {
                 self.store.removing().accept_removal(removal);
-                // Not if it was applied before.
+                // A removal that was already applied is not accepted again, and gets no event.
                 if self.store.removing().has_accepted(removal) {
                     self.store.events().publish_event(FeedEvent::Removed(scope.clone(), *generation));
                 }
@@ -447,7 +465,7 @@ impl Agent {
         true
     }
 
-    /// Starts what is due.
+    /// Reads the ledger and accepts the pending removals. Then starts the attempts and the clean-up work that are due.
     fn look(self: &Arc<Self>, now: Instant) -> Result<()> {
         let mut standing = self.require_no_loss()?;
         if self
@@ -462,7 +480,7 @@ impl Agent {
             pending.iter().filter(|p| self.try_accept(&mut self.accepting.lock(), p)).collect();
         self.open_acknowledged(&pending);
         {
-            // What others ask for may be done here at once, and wait for somebody else.
+            // Another host has made a request. Even if this store has nothing to do for it, it may be unfinished.
             let mut work = self.work.lock();
             work.uncounted |= work.heard != Some(standing.highest);
         }
@@ -497,7 +515,7 @@ impl Agent {
         Ok(())
     }
 
-    /// A failure leaves the rows to the next time.
+    /// Drops the rows of deleted tenants. After a failure they stay until the next dropping.
     fn run_dropping(&self, dropping: Dropping) {
         if let Err(e) = self.drop_rows(dropping) {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
@@ -521,13 +539,13 @@ impl Agent {
         if self.store.storage().baseline().generation == Generation(0) {
             return Ok(());
         }
-        // At a start, an acknowledgement without its marker would make the store look like a snapshot.
+        // Acknowledgements go first. A start that found one without its marker would take the store for an old snapshot.
         fleet.drop_acknowledgements(self.store.storage().identity(), &goes_on)?;
         self.store.removing().drop_deleted_tenants(BaselineOwner::Another)
     }
 
-    /// Counts what is open. Not under the lock, since a coordinator may be slow to answer; so the answer counts only if
-    /// nothing was changed meanwhile.
+    /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
+    /// the answer is used only if the list has not changed in that time.
     fn recount(&self) -> Result<()> {
         let before = Some(self.work.lock()).filter(|work| work.uncounted).map(|work| work.changes);
         let Some(before) = before else { return Ok(()) };
@@ -543,7 +561,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Scopes that are closed though the ledger has their acknowledgement: its answer was lost, or opening failed.
+    /// Opens the scopes that are acknowledged but still closed, because the ledger's answer was lost or opening failed.
     fn open_acknowledged(&self, pending: &[Pending]) {
         for (scope, state) in self.store.removing().closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
@@ -562,14 +580,14 @@ impl Agent {
         self.wake();
     }
 
-    /// Applied before a restart, a removal needs no more than its acknowledgement.
+    /// Does steps 3 to 6 of a removal. If its marker exists, as after a crash, only steps 5 and 6 are left.
     fn apply(&self, removal: &Pending) -> Result<()> {
         let Pending { scope, generation, .. } = removal;
         let storage = self.store.storage();
         if !storage.applied().covers(scope, *generation) {
             self.prove_in_fleet(removal)?;
             self.store.removing().remove(removal)?;
-            // That took its time: it may be another ledger by now, with another request of the same generation.
+            // The ledger may have been restored meanwhile, and may have given this generation to another request.
             self.require_no_loss()?;
         }
         self.store.stand_in_state().clear_saved_outline()?;
@@ -577,7 +595,7 @@ impl Agent {
             membership.ledger().record_leftovers(storage.identity(), self.store.removing().leftovers()?)?;
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
-            // Perhaps only the answer was lost: what is no longer pending was recorded, or the ledger has dropped it.
+            // Perhaps only the answer was lost. If the removal is no longer pending, the ledger has recorded or dropped it.
             let pending = self.standing()?.pending;
             if pending.iter().any(|p| p.scope == *scope && p.generation >= *generation) {
                 return Err(e);
@@ -586,7 +604,7 @@ impl Agent {
         self.open(scope, *generation)
     }
 
-    /// Fails where this host would have refused the request. The host that took it has checked only its own store.
+    /// Fails if this store has files in the scope that it cannot safely delete. The asked host checked only its own store.
     fn prove_in_fleet(&self, removal: &Pending) -> Result<()> {
         if self.membership.is_none() || removal.mode == Mode::Logical {
             return Ok(());
@@ -601,8 +619,7 @@ impl Agent {
         })
     }
 
-    /// Tells the fleet which tenants this store has, so that any host takes a request for them.
-    /// `is_final` says that the daemon stops.
+    /// Tells the fleet this store's tenants, so that any host takes a request for them. `is_final`: the daemon is stopping.
     pub(super) fn record_tenants(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
         let tenants = self.store.records().tenant_names();
@@ -612,11 +629,11 @@ impl Agent {
         }
     }
 
-    /// Notes how an attempt ended, which makes room for the next, and tells who waits for it.
+    /// Records how an attempt ended, lets the scope's next attempt start, and notifies the listeners.
     fn settle(&self, scope: &Scope, generation: Generation, done: Result<()>) {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
-            // It goes on at the next start.
+            // The stop has interrupted the attempt. The next start repeats it.
             Err(_) if self.store.removing().is_stopping() => {
                 self.work.lock().running.remove(scope);
                 return;
@@ -630,7 +647,7 @@ impl Agent {
             }
         }
         let settled = self.work.lock().settled_by(scope, generation);
-        // With several targets, another's acknowledgement may be missing.
+        // Success on this store does not complete a request while another store has yet to acknowledge it.
         let open = self.ledger.unfinished();
         let is_complete = |g: &Generation| open.as_ref().is_ok_and(|open| !open.contains_key(g));
         let complete: Vec<_> = settled.iter().copied().filter(|g| done.is_ok() && is_complete(g)).collect();
@@ -700,8 +717,8 @@ impl Agent {
     }
 }
 
-/// Has the agent look whenever the ledger says that there is something. It does not wait for that: it looks by itself,
-/// too. Nobody waits for this thread either, which may hang on a coordinator that says nothing.
+/// Wakes the agent whenever the ledger reports a change. The agent also polls, so a missed report only delays it. A stop
+/// does not wait for this thread, which may hang on a silent coordinator.
 fn watch(agent: &Weak<Agent>, ledger: &dyn Ledger) {
     let is_over = || agent.upgrade().is_none_or(|agent| agent.work.lock().stop);
     let heard = || {

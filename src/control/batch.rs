@@ -13,13 +13,13 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::ledger::{Request, RequestState};
 use crate::scope::Generation;
 
-/// Unread replies of one open file, beyond which they are dropped.
+/// The most bytes of unread replies that one open control file keeps. Further replies are dropped.
 pub(crate) const MOST_WAITING_BYTES: usize = 128 << 10;
 
 /// Whole lines that were written to a control file.
 pub(crate) struct Batch {
     text: Vec<u8>,
-    /// Lines that the open file had before, for the number in an error.
+    /// How many lines were written to the open file before this batch. An error's line number includes them.
     lines_before: usize,
     /// The number within `text` of the last line that was begun.
     line: usize,
@@ -27,16 +27,15 @@ pub(crate) struct Batch {
     replies: Replies,
 }
 
-/// The replies to one write.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Replies {
     pub(crate) text: Vec<u8>,
-    /// Removals that were accepted: a line follows for each.
+    /// The removals that were accepted. Each gets a second reply when its attempt ends.
     pub(crate) removals: Vec<Generation>,
 }
 
 impl Replies {
-    /// Adds the line of an attempt that ended, as often as it is awaited; whether it was.
+    /// Appends `line`, the second reply of a removal, once for each command that awaits it. Returns whether any did.
     pub(crate) fn end(&mut self, generation: Generation, line: &str) -> bool {
         let before = self.removals.len();
         self.removals.retain(|awaited| *awaited != generation);
@@ -107,7 +106,7 @@ impl Batch {
         asker: &Requester,
         line: &str,
     ) -> Result<Option<RemovalWait>> {
-        // The reply to a single command may be of any length.
+        // The limit is checked before each command, so the reply to a single command may be of any length.
         if self.replies.text.len() > MOST_WAITING_BYTES {
             return Err(invalid(
                 "too many commands in one write: the replies are too long; this command and those after it were not carried out",
@@ -124,8 +123,8 @@ impl Batch {
     }
 }
 
-/// The line that tells how an attempt ended. An error that is left is of an attempt that failed, though the next one may
-/// have begun.
+/// The second reply to `remove-all`, which tells how an attempt ended. If an incomplete request has a `last_error`, the
+/// reply reports that failure, even if the next attempt has begun.
 pub(crate) fn end_line(request: &Request, done: Map<String, Value>) -> String {
     if request.state != RequestState::Failed
         && (request.state == RequestState::Complete || request.last_error.is_none())

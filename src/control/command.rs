@@ -1,7 +1,7 @@
-//! Lines of the control file: text in, commands out.
+//! Parses the lines of the control file into commands.
 //!
-//! Anything that is not exactly a command is refused with a sentence that names the word; a control file that
-//! guesses would turn a typing error into a removal. Parsing touches nothing and knows no store.
+//! Anything that is not exactly a command is refused, with a message that names the wrong word. A parser that guessed could
+//! turn a typing error into a removal. Parsing has no side effects, and does not use the store.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::scope::{Generation, Mode, Scope};
 
 /// Longest line, in bytes, its newline not counted.
 pub const MAX_LINE_BYTES: usize = 4096;
-/// Most of a bad word that a message repeats.
+/// The most characters of a wrong word that an error message quotes.
 const MAX_SHOWN_CHARS: usize = 64;
 
 /// Every [`Command`], with the words that it takes.
@@ -67,19 +67,19 @@ pub(crate) enum Line {
 /// One command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// The commands.
+    /// Lists the commands.
     Help,
-    /// The status object.
+    /// Returns the status object.
     Status,
-    /// Every tenant.
+    /// Lists the tenants.
     Tenants,
-    /// Recomputes what the store counts.
+    /// Recomputes the store's accounting, and reports each mismatch.
     Check,
-    /// Every removal request.
+    /// Lists the removal requests.
     Requests,
     /// Sets or shows a quota.
     Quota {
-        /// Whose; `None` is the whole store's.
+        /// The tenant whose limits are meant, or `None` for the whole store.
         tenant: Option<Tenant>,
         /// The new quota; `None` leaves the one in force.
         bytes: Option<QuotaValue>,
@@ -92,54 +92,54 @@ pub enum Command {
     },
     /// Evicts down to a percentage of the quota.
     Evict {
-        /// 0 to 100.
+        /// The target usage, from 0 to 100 percent of the quota.
         to_percent: u8,
     },
     /// Reads values into the page cache.
     Prefetch(PrefetchAction),
-    /// The epoch that a new write would be admitted under.
+    /// Returns a tenant's current epoch, to which a new write would belong.
     Epoch {
-        /// Of this tenant.
+        /// The tenant.
         tenant: Tenant,
     },
     /// Asks for a removal.
     RemoveAll {
-        /// What goes.
+        /// The tenant to clear, or all tenants.
         scope: Scope,
-        /// How; always physical for the global scope.
+        /// Whether the files are deleted before the acknowledgement (physical) or later. A global removal is physical.
         mode: Mode,
-        /// The caller's name for this request: the same again asks for nothing new.
+        /// The caller's idempotency key: repeating the command with the same id makes no new request.
         id: Option<String>,
     },
     /// The state of one removal request.
     Query {
-        /// Which.
+        /// The request's generation or id.
         request: RequestName,
     },
     /// Attempts failed removals again, at once.
     Retry {
-        /// This one; `None` is every failed one.
+        /// The generation of the removal to retry, or `None` for all failed removals.
         generation: Option<u64>,
     },
-    /// The pending requests for a storage identity.
+    /// Lists the removals that a store has not acknowledged.
     Poll {
-        /// The identity.
+        /// The store's ID.
         storage: String,
     },
-    /// A storage identity has applied a removal.
+    /// Acknowledges that a store has applied a removal.
     Ack {
-        /// The identity.
+        /// The store's ID.
         storage: String,
-        /// What it applied.
+        /// The removal's generation.
         generation: u64,
-        /// To what.
+        /// The removal's scope.
         scope: Scope,
     },
-    /// A storage identity never comes back.
+    /// Retires a store for good, so that removals no longer wait for it.
     Forget {
-        /// The identity.
+        /// The store's ID.
         storage: String,
-        /// Also if its daemon runs.
+        /// Whether to retire the store even if its daemon is running.
         forced: bool,
     },
 }
@@ -147,16 +147,16 @@ pub enum Command {
 /// What a `prefetch` line asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PrefetchAction {
-    /// Starts one.
+    /// Starts a prefetch.
     Start {
         /// The names that lead from the directory that holds `.fencefs` to a key or directory.
         path: Vec<Vec<u8>>,
-        /// When it ends.
+        /// The limits on the bytes read, the time, and the share of that time spent reading.
         bounds: PrefetchBounds,
     },
-    /// Shows the latest.
+    /// Shows the progress of the latest prefetch.
     Show,
-    /// Stops the one that runs.
+    /// Stops the running prefetch.
     Stop,
 }
 
@@ -165,12 +165,12 @@ pub enum PrefetchAction {
 pub enum QuotaValue {
     /// This many bytes.
     Bytes(u64),
-    /// None of its own.
+    /// No quota or reserve: the word `none`.
     None,
 }
 
 impl QuotaValue {
-    /// The bytes, where there are any.
+    /// The number of bytes, or `None` for the word `none`.
     pub fn bytes(self) -> Option<u64> {
         match self {
             QuotaValue::Bytes(n) => Some(n),
@@ -184,12 +184,12 @@ impl QuotaValue {
 pub enum TtlValue {
     /// This many seconds.
     Seconds(u64),
-    /// For ever.
+    /// Keys never expire: the word `none`.
     None,
 }
 
 impl TtlValue {
-    /// The seconds, where there is an end.
+    /// The number of seconds, or `None` if keys never expire.
     pub fn seconds(self) -> Option<u64> {
         match self {
             TtlValue::Seconds(n) => Some(n),
@@ -198,8 +198,8 @@ impl TtlValue {
     }
 }
 
-/// How much of what was written is whole lines. Behind that the beginning of one may stand, whose end is still to come; what
-/// can be no line, whatever follows, is left to [`split_lines`] to refuse with all the rest.
+/// Returns how many bytes at the start of `written` are whole lines. The rest is the beginning of an unfinished line. If
+/// that rest can never become a valid line, this returns the full length, so that [`split_lines`] refuses it all.
 pub fn whole_lines(written: &[u8]) -> usize {
     let end = written.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
     let begun = match std::str::from_utf8(&written[end..]) {
@@ -211,9 +211,9 @@ pub fn whole_lines(written: &[u8]) -> usize {
     if begun.is_some_and(|line| check_line(line).is_ok()) { end } else { written.len() }
 }
 
-/// The lines of a text that is to be carried out; the last newline may be missing. Comments (`#` first) and lines of blanks are
-/// skipped: a program that writes its newline by itself writes no command, and makes no error. A text with one
-/// bad byte or one long line is refused as a whole, before any command of it runs.
+/// Splits a text into its command lines. The last newline may be missing. Comments (`#` first) and blank lines are skipped,
+/// so a program may send a newline in a separate write. A text with an invalid byte or an overlong line is refused as a
+/// whole, before any of its commands runs.
 pub fn split_lines(written: &[u8]) -> Result<Vec<&str>> {
     let lines = numbered_lines(written).map_err(|(_, e)| e)?;
     Ok(lines.into_iter().map(|(_, line)| line).collect())
@@ -248,12 +248,11 @@ pub(crate) fn ends_in_open_wait(written: &[u8]) -> bool {
     words.next().is_some_and(|first| !first.starts_with('#')) && words.any(|word| word.starts_with("wait="))
 }
 
-/// How many lines end in a text.
 pub(crate) fn newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
 }
 
-/// The command of one line.
+/// Parses one line into its command.
 pub fn parse(line: &str) -> Result<Command> {
     match parse_line(line, None)? {
         Line::Command(command) => Ok(command),
@@ -409,7 +408,7 @@ fn ack(words: &Words<'_>) -> Result<Command> {
     })
 }
 
-/// The scope of the words `scope` and `tenant`; `implied` stands for a missing `scope`.
+/// Parses the words `scope` and `tenant`. `implied` is the value to assume if `scope` is missing.
 fn scope(words: &Words<'_>, implied: Option<&'static str>) -> Result<Scope> {
     let Some(word) = words.get("scope").or(implied) else {
         let sentence = format!(
@@ -456,7 +455,6 @@ fn share_of_tenant() -> Error {
     invalid("a percentage applies only to the quota of the whole store; give a tenant a size such as 100G")
 }
 
-/// Parses a time to live, or `none`.
 pub(crate) fn ttl_value(text: &str) -> Result<TtlValue> {
     match text {
         none if none.eq_ignore_ascii_case("none") => Ok(TtlValue::None),
@@ -464,7 +462,7 @@ pub(crate) fn ttl_value(text: &str) -> Result<TtlValue> {
     }
 }
 
-/// Digits only: what `str::parse` also takes, a plus sign, is no number here.
+/// Parses a number that has only digits. `str::parse` alone would also accept a plus sign.
 fn number(text: &str) -> Option<u64> {
     if !text.bytes().all(|b| b.is_ascii_digit()) {
         return None;
@@ -472,7 +470,7 @@ fn number(text: &str) -> Option<u64> {
     text.parse().ok()
 }
 
-/// The `name=value` words behind a command. INVARIANT: no name twice, no empty value.
+/// The `name=value` words that follow a command's name. INVARIANT: no name occurs twice, and no value is empty.
 struct Words<'a> {
     command: &'a str,
     words: Vec<(&'a str, &'a str)>,
@@ -500,7 +498,7 @@ impl<'a> Words<'a> {
         Ok(Words { command, words })
     }
 
-    /// Refuses every word but these.
+    /// Fails if there is a word whose name is not in `names`.
     fn only(self, names: &[&str]) -> Result<Self> {
         let Some((name, _)) = self.words.iter().find(|(name, _)| !names.contains(name)) else {
             return Ok(self);
@@ -526,12 +524,12 @@ impl<'a> Words<'a> {
     }
 }
 
-/// Blanks are what a person types between words: spaces and tabs.
+/// Splits a line at spaces and tabs. Other white space does not separate words.
 fn words_of(line: &str) -> impl Iterator<Item = &str> {
     bare(line).split([' ', '\t']).filter(|word| !word.is_empty())
 }
 
-/// A line without what some programs put around each text: a mark of its encoding, and the other half of a newline.
+/// Strips a leading byte order mark and a trailing carriage return, which some programs add to a line.
 fn bare(line: &str) -> &str {
     let line = line.strip_prefix('\u{feff}').unwrap_or(line);
     line.strip_suffix('\r').unwrap_or(line)
@@ -548,7 +546,7 @@ fn check_line(line: &str) -> Result<()> {
     }
 }
 
-/// A word as a message repeats it: quoted, and cut where it is long.
+/// Quotes a word for an error message, and shortens it if it is long.
 fn shown(word: &str) -> String {
     match word.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("{:?}...", &word[..end]),
@@ -678,7 +676,7 @@ mod tests {
         );
     }
 
-    /// The dangerous command: nothing that is not exactly spelled removes anything.
+    /// `remove-all` destroys data, so every line that is not spelled exactly must be refused.
     #[test]
     fn removals_never_guess() {
         refused("remove-all", "scope is missing");
@@ -762,7 +760,7 @@ mod tests {
             (b"status\nremove-all tenant=a", 7),
             (text, 7),
             (&text[..text.len() - 1], 7),
-            // Refused at once, and with it what stands before.
+            // An unfinished line that is already invalid counts as whole, so that the entire write is refused at once.
             (b"status\nsta\0", 11),
             (b"status\n\xff\xfe", 9),
             (long.as_bytes(), 4097),

@@ -1,4 +1,4 @@
-//! Carrying a command out.
+//! Carries out the commands of the control file.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ use crate::ledger::{Request, RequestName, Submitted};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::{FeedEvent, ROOT, Store};
 
-/// Does what a command says; the fields of the reply.
+/// Carries out a command, and returns the members of its JSON reply.
 pub fn execute(
     removals: &Removals,
     facts: MountFacts,
@@ -198,7 +198,7 @@ fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> 
     Ok(members(json!(progress)))
 }
 
-/// Refuses whoever does not administer the store, and the control file of a tenant.
+/// Admits only an administrator who uses the root's control file. `what` names the refused action in the error.
 fn of_the_store(asker: &Requester, what: &str) -> Result<()> {
     asker.must_administer()?;
     if asker.tenant.is_none() {
@@ -220,7 +220,8 @@ fn visible(removals: &Removals, asker: &Requester, name: &RequestName) -> Result
     query(removals, asker, name)?.ok_or_else(|| Error::new(Kind::NotFound, "this tenant has no such request"))
 }
 
-/// Why a removal is refused. Where its id is that of another request, that is told only to who may see it.
+/// Returns the error for a refused removal. If its id is taken, the error describes the other request only to a caller who
+/// may see that request.
 fn refused(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error) -> Error {
     let Some(id) = id.filter(|_| why.kind() == Kind::Invalid) else { return why };
     let may_be_told = match removals.request(&RequestName::Id(id.to_owned())) {
@@ -393,13 +394,13 @@ mod tests {
             (refused.kind(), refused.to_string().as_str()),
             (Kind::Invalid, "this id is taken; take another id")
         );
-        // At the root of the mount all requests are seen, and a tenant sees those of everything.
+        // The root's control file may see every request, and a tenant's control file may see the global ones.
         let told = ask(1502, None, of_ta.clone(), "nightly").unwrap_err().to_string();
         assert!(told.contains("generation 1, a physical removal of tenant tb"), "{told}");
         ask(0, None, Scope::Global, "all").unwrap();
         let told = ask(1502, Some(&ta), of_ta.clone(), "all").unwrap_err().to_string();
         assert!(told.contains("generation 2, a physical removal of "), "{told}");
-        // What is wrong with an id itself is said as before.
+        // The error about a malformed id is not hidden.
         let told = ask(1502, Some(&ta), of_ta, "a b").unwrap_err().to_string();
         assert!(told.contains("an id must not contain spaces"), "{told}");
         removals.close().unwrap();

@@ -11,7 +11,7 @@ use crate::scope::Generation;
 use crate::store::Eviction;
 use crate::store::counters::Reason;
 
-/// Most unread bytes of a reader. Beyond that its oldest events are dropped and counted.
+/// The most unread bytes that are kept for one reader. Beyond that, its oldest events are dropped and counted.
 const MOST_BYTES: usize = 1 << 20;
 
 fn line(object: &Value) -> Arc<[u8]> {
@@ -44,7 +44,7 @@ pub(crate) fn removal_line(tenant: Option<&Tenant>, generation: Generation) -> A
 pub(crate) struct Backlog {
     /// The rest of a line that was longer than the reader's buffer.
     partial: Vec<u8>,
-    /// Events that were dropped; they came before `lines`.
+    /// The number of dropped events that the reader has not been told of. They came before `lines`.
     missed: u64,
     lines: VecDeque<Arc<[u8]>>,
     bytes: usize,

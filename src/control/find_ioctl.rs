@@ -16,7 +16,6 @@ pub(super) const BYTES: usize = KEYS_AT + 7168;
 
 pub(crate) const FIND: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 4);
 
-/// The keys that a program asks for.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FindBatch {
     /// Whether each key that is found counts as used in the eviction order.

@@ -1,16 +1,16 @@
-//! What is asked of a disk that may hang, by somebody who does not wait for that.
+//! Runs a query that may hang on the disk on a thread of its own, so that the caller can give up on it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 
 use crate::config::limits;
 
-/// Questions that are under way, each on a thread of its own.
+/// Counts the queries that are under way.
 #[derive(Debug, Default)]
 pub(super) struct Questions(Arc<AtomicUsize>);
 
 impl Questions {
-    /// The answer, if it comes soon. While too many have none nothing more is asked.
+    /// Runs `question`. Returns `None` if it does not finish in time, or if too many earlier queries still hang.
     pub(super) fn ask<T: Send + 'static>(&self, question: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         crate::at_once::blocks("a question to the ledger");
         let under_way = Arc::clone(&self.0);
@@ -22,7 +22,7 @@ impl Questions {
         let asked = std::thread::Builder::new().name("fencefs-question".into()).spawn(move || {
             let answer = question();
             under_way.fetch_sub(1, Ordering::Relaxed);
-            // Nobody waits for what came too late.
+            // The send fails if the caller has given up.
             drop(tell.send(answer));
         });
         if let Err(e) = asked {

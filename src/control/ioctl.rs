@@ -1,4 +1,4 @@
-//! The ioctls of the control files: a removal submitted, and its state.
+//! The ioctls of the control files that submit a removal and query its state.
 //!
 //! `struct fencefs_remove_all` in the byte order of the machine: u32 version, scope, flags, state; char tenant[256]; u64
 //! generation, reserved.
@@ -29,7 +29,7 @@ const TENANT_AT: usize = 16;
 const GENERATION_AT: usize = 272;
 const RESERVED_AT: usize = 280;
 
-/// What a program asks.
+/// The parsed argument of an ioctl, with its original bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Call {
     bytes: [u8; BYTES],
@@ -67,7 +67,7 @@ impl Call {
         Ok(Call { bytes, scope, mode, generation })
     }
 
-    /// The argument as the program gets it back.
+    /// Returns the argument with the generation and the state filled in, to be copied back to the program.
     fn answer(mut self, generation: Generation, state: RequestState) -> [u8; BYTES] {
         self.bytes[STATE_AT..TENANT_AT].copy_from_slice(&(state as u32).to_ne_bytes());
         self.bytes[GENERATION_AT..RESERVED_AT].copy_from_slice(&generation.0.to_ne_bytes());
@@ -76,7 +76,7 @@ impl Call {
 }
 
 #[cfg(any(test, feature = "fuzzing"))]
-/// (fuzzing) Whether bytes are an argument; then an answer differs from it in state and generation alone.
+/// (fuzzing) Returns whether `bytes` parse. If so, asserts that an answer changes neither the scope nor the tenant.
 pub(crate) fn parses(bytes: &[u8]) -> bool {
     let Ok(call) = Call::parse(bytes) else { return false };
     let answer = call.answer(Generation(1), RequestState::Complete);

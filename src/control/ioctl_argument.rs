@@ -5,7 +5,6 @@ use crate::error::{Result, invalid};
 /// The first word of every argument.
 pub(super) const VERSION: u32 = 1;
 
-/// Refuses an argument that does not have `N` bytes.
 pub(super) fn sized<const N: usize>(bytes: &[u8]) -> Result<&[u8; N]> {
     bytes.try_into().map_err(|_| invalid("the ioctl's argument has the wrong size"))
 }

@@ -25,7 +25,7 @@ pub(crate) struct Link {
     pub(crate) name: Box<[u8]>,
 }
 
-/// What a program asks.
+/// The files to link, and the tenant's epoch that the program expects.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LinkBatch {
     pub(crate) epoch: Epoch,

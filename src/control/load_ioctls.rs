@@ -14,7 +14,7 @@ pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 5);
 pub(crate) const CONNECT: Opcode = opcode::read::<u64>(GROUP, 6);
 pub(crate) const BORROW: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 7);
 
-/// The names and the channel's number.
+/// Parses the argument of `LOOK_UP` or `BORROW` into the names and the number of the client's channel.
 pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
     let batch = FindBatch::parse(bytes)?;
     if batch.is_use || batch.keys.iter().any(|name| name.is_empty() || name.contains(&b'/')) {
@@ -23,7 +23,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
     Ok((batch, long_word(bytes, 16)))
 }
 
-/// (fuzzing) Pads bytes to an argument. If that is accepted, its answer must fit into it and keep its head.
+/// (fuzzing) Pads `bytes` to an argument. If that parses, the answer must fit into it and keep its header.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn parses(bytes: &[u8]) {
     let mut padded = bytes.to_vec();

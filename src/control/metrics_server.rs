@@ -1,9 +1,9 @@
-//! Metrics by HTTP, for who scrapes them: one page, `/metrics`, to one connection after another.
+//! A minimal HTTP server for the page `/metrics`. It serves one connection at a time.
 //!
 //! A probe asks for `/metrics?after-probation`. Versions up to 0.7 ignore the query, so one probe suits every image.
 //!
-//! Nothing is believed of who connects: a request has a longest length and a longest time, and says nothing but its first
-//! line. There is no authentication; who can reach the address may read.
+//! Clients are not trusted: a request is limited in length and time, and only its first line is parsed. There is no
+//! authentication, so anybody who can reach the address may read the metrics.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -25,20 +25,19 @@ const ON_PROBATION: Reply =
     ("503 Service Unavailable", "the daemon has not yet served for the time of --probation\n");
 const TOO_LONG: Reply = ("431 Request Header Fields Too Large", "the request is too long\n");
 
-/// A request for the metrics.
 struct Asked {
     head_only: bool,
     after_probation: bool,
 }
 
-/// An address that is taken, and not served yet.
+/// A socket that is bound to the metrics address, but is not served yet.
 #[derive(Debug)]
 pub struct Listener {
     listener: TcpListener,
     address: SocketAddr,
 }
 
-/// The endpoint while it is served; dropping it ends that.
+/// The running metrics server. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Scrapes {
     address: SocketAddr,
@@ -57,10 +56,10 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 impl Listener {
-    /// Takes the address.
+    /// Binds the address.
     ///
     /// # Errors
-    /// What the system says, with the address.
+    /// The error of the operating system, with the address in its message.
     pub fn bind(address: SocketAddr) -> Result<Listener> {
         let taken = listen(address).and_then(|listener| {
             let address = listener.local_addr()?;
@@ -76,17 +75,17 @@ impl Listener {
         })
     }
 
-    /// Where it listens: with the port that was chosen where 0 was asked for.
+    /// The bound address. If port 0 was requested, this has the port that the kernel chose.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves what `text` gives at each request.
+    /// Starts the server's thread, which calls `text` for the body of each reply.
     pub fn serve(self, text: impl Fn() -> String + Send + 'static) -> Result<Scrapes> {
         self.serve_with_probation(text, || true)
     }
 
-    /// The same, but a probe is refused until the daemon's probation `is_over`.
+    /// Like [`Listener::serve`], but a probe gets status 503 until `is_over` says that `--probation` has passed.
     pub(crate) fn serve_with_probation(
         self,
         text: impl Fn() -> String + Send + 'static,
@@ -108,7 +107,7 @@ impl Listener {
 impl Drop for Scrapes {
     fn drop(&mut self) {
         self.over.store(true, Ordering::SeqCst);
-        // The thread waits for a connection. Without one it ends with the process.
+        // A connection wakes the thread from accept(2). If connecting fails, the thread ends with the process.
         let woken = TcpStream::connect_timeout(&self.address, limits::SCRAPE_WAIT).is_ok();
         if let Some(thread) = self.thread.take().filter(|_| woken)
             && thread.join().is_err()
@@ -131,7 +130,7 @@ fn accept(listener: &TcpListener, over: &AtomicBool, text: &impl Fn(&Asked) -> O
                 }
             }
             Err(e) => {
-                // Descriptors may have run out: not again at once.
+                // The process may be out of descriptors, so pause before the next accept(2).
                 log::warn!("cannot accept a connection for metrics: {e}");
                 std::thread::sleep(limits::SCRAPE_RETRY);
             }
@@ -187,7 +186,7 @@ fn asked(request: &[u8]) -> Result<Asked, Reply<'static>> {
     }
 }
 
-/// (fuzzing) What a peer sends, as far as it is looked at.
+/// (fuzzing) Parses an HTTP request, and asserts that only a GET or HEAD of `/metrics` is accepted.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn judges(request: &[u8]) {
     if is_whole(request) && asked(request).is_ok() {
@@ -257,7 +256,7 @@ mod tests {
             assert!(text.starts_with(&format!("HTTP/1.1 {status} ")), "{request:?}: {text}");
             assert!(!text.contains("fencefs_keys"), "{request:?}");
         }
-        // The listener is there for the next one after whoever left without a word, or asked for too much.
+        // The server still works after a client that left without a request, and after an overlong request.
         drop(TcpStream::connect(scrapes.address).unwrap());
         let long = format!("GET /{} HTTP/1.1", "x".repeat(limits::SCRAPE_BYTES - 14));
         assert!(ask(&scrapes, long.as_bytes()).starts_with("HTTP/1.1 431 "));

@@ -1,4 +1,4 @@
-//! The control file's language: lines in, JSON replies out. It knows the store, and nothing of FUSE.
+//! The control file's commands, ioctls and JSON replies, the metrics, and the removal agent. Uses the store, but not FUSE.
 
 mod agent;
 pub(crate) mod batch;

@@ -1,5 +1,5 @@
-//! Who may ask for what. At the root of the mount a command is judged by its user, in a tenant's directory also by
-//! whose control file it is.
+//! Authorises the commands of the control files. The control file at the root of the mount checks only the user. A tenant's
+//! control file also confines each command to that tenant.
 //!
 //! # Who counts as an administrator (docs/reference/operations.md)
 //!
@@ -24,7 +24,7 @@ use crate::scope::Scope;
 use crate::store::Store;
 use crate::store::tenants::lives::unknown;
 
-/// Who asks, and through which control file.
+/// The user who sends a command, and the control file through which it comes.
 #[derive(Debug, Clone)]
 pub struct Requester {
     /// The user, with all groups.
@@ -53,7 +53,7 @@ impl Requester {
         }
     }
 
-    /// The tenant that a command means: the one named, which must be the control file's own where that is one.
+    /// The tenant that a command applies to. A tenant's control file implies its own tenant, and refuses any other name.
     pub fn tenant<'a>(&'a self, named: Option<&'a Tenant>) -> Result<Option<&'a Tenant>> {
         match (&self.tenant, named) {
             (Some(own), Some(named)) if own != named => Err(of_one(own)),
@@ -62,7 +62,7 @@ impl Requester {
         }
     }
 
-    /// Whether a request is any of this control file's business.
+    /// Whether this control file may show a request with this scope. A tenant sees its own and the global requests.
     pub fn may_see(&self, scope: &Scope) -> bool {
         self.tenant.as_ref().is_none_or(|own| scope.includes_tenant(own))
     }
@@ -72,8 +72,8 @@ fn of_one(own: &Tenant) -> Error {
     denied(format!("this control file serves only tenant {own} (use the one at the root of the mount)"))
 }
 
-/// Whether a scope may be removed by whoever asks: a tenant by those who could take every name in its directory away (with the
-/// sticky bit its owner alone), everything by those who administer the store.
+/// Fails unless the caller may remove `scope`. Administrators may remove every scope. Another user may clear a tenant if it
+/// could delete every entry of the tenant's directory, which with the sticky bit only the directory's owner can.
 pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()> {
     let Some(tenant) = scope.tenant() else {
         if let Some(own) = &asker.tenant {
@@ -109,7 +109,7 @@ pub(crate) struct Restrictions {
 
 impl Restrictions {
     pub(super) fn admit(self, line: &Line) -> Result<()> {
-        // The kernel lets no text be written to a read-only mount, but it passes every ioctl on.
+        // The kernel refuses writes on a read-only mount, but it passes every ioctl on.
         if self.is_read_only && !matches!(line, Line::Command(Command::Query { .. })) {
             return Err(read_only());
         }
@@ -123,7 +123,7 @@ pub(crate) fn read_only() -> Error {
     Error::new(Kind::Coordinator(libc::EROFS), "the mount is read-only")
 }
 
-/// Refuses what a tenant's owner may not ask.
+/// Refuses the commands that need an administrator, and admits those that a tenant's owner may send.
 fn must_be_owners(line: &Line) -> Result<()> {
     let is_owners = matches!(
         line,

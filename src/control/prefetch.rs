@@ -1,7 +1,7 @@
-//! Prefetch: a thread reads values into the page cache, hottest first, within bounds on bytes, time and the disk's share.
+//! A prefetch reads values into the page cache, hottest first, within limits on bytes, time and its share of the disk.
 //!
-//! It reads rather than advises the kernel: only a read says how long the disk took. It runs beside the command that started it,
-//! which would otherwise hold the control file and keep the mount busy.
+//! It reads the values instead of using fadvise, because only a read shows how long the disk took. It has a thread of its
+//! own, because the command that starts it would otherwise keep the control file open and the mount busy.
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
@@ -19,17 +19,17 @@ use crate::sync::Mutex;
 
 /// How long a prefetch may run unless told otherwise.
 pub const DEFAULT_TIME: Duration = Duration::from_secs(60);
-/// The share of that time that it spends reading unless told otherwise.
+/// The default percentage of its time that a prefetch spends reading. It pauses for the rest.
 pub const DEFAULT_SHARE_PERCENT: u8 = 50;
 /// Most bytes of one read. The bounds are checked between reads.
 const READ_BYTES: u64 = 1 << 20;
-/// How long it reads before it pauses: shorter sleeps are inexact.
+/// How long a prefetch reads before it pauses. Shorter bursts would need shorter sleeps, which are inexact.
 const BURST: Duration = Duration::from_millis(10);
 
 /// The bounds of one prefetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrefetchBounds {
-    /// Most bytes; `None` is half of the available memory.
+    /// The most bytes to read. `None` means half of the available memory.
     pub bytes: Option<u64>,
     /// Longest run, pauses included.
     pub time: Duration,
@@ -50,7 +50,7 @@ enum PrefetchState {
     Stopped,
 }
 
-/// How far the latest prefetch is.
+/// The progress of the latest prefetch.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct PrefetchProgress {
     state: PrefetchState,
@@ -95,7 +95,7 @@ impl Prefetcher {
         };
         *self.tenant.lock() =
             store.records().tenant_epoch_of(at).ok().filter(|_| at != ROOT).map(|home| home.tenant.clone());
-        // Locked until it is reset: the thread must not see the last run's.
+        // Keep the progress locked until it is reset, so that the new thread cannot see the counts of the previous run.
         let mut progress = self.progress.lock();
         let spawned =
             std::thread::Builder::new().name("fencefs-prefetch".into()).spawn(move || reader.run(at));
@@ -119,7 +119,7 @@ impl Prefetcher {
         self.tenant.lock().as_ref() == Some(tenant)
     }
 
-    /// How far the latest prefetch is.
+    /// Returns the progress of the latest prefetch.
     pub fn progress(&self) -> PrefetchProgress {
         *self.progress.lock()
     }
@@ -153,7 +153,7 @@ impl PacedReader {
         while offset < end {
             let length = self.next_read_bytes()?.min(end - offset) as usize;
             let read = match value.file.read_at(&mut self.buffer[..length], offset) {
-                // It was truncated meanwhile.
+                // The value was truncated meanwhile.
                 Ok(0) => break,
                 Ok(read) => read as u64,
                 Err(e) => return self.skip(&Error::os("cannot read a value", e)),

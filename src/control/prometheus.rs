@@ -20,7 +20,7 @@
 
 use std::fmt::{self, Write as _};
 
-/// A sample's value. Whole numbers are written exactly; a byte count must not lose digits on its way.
+/// A sample's value. Integers are kept apart from floats, so that a large byte count loses no digits.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Number {
     /// A count or a size.
@@ -58,34 +58,34 @@ impl fmt::Display for Number {
     }
 }
 
-/// The text so far.
+/// Builds the text of a metrics page.
 #[derive(Debug, Default)]
 pub struct Metrics {
     text: String,
 }
 
 impl Metrics {
-    /// A value that goes up and down, without labels.
+    /// Adds a gauge without labels, which is a value that can go up and down.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Into<Number>) {
         self.gauges(name, help).sample(&[], value);
     }
 
-    /// A value that only goes up while the daemon lives, without labels.
+    /// Adds a counter without labels, which is a value that only goes up while the daemon runs.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Into<Number>) {
         self.counters(name, help).sample(&[], value);
     }
 
-    /// A gauge with labels: give every sample to what this returns. A name may be begun once only.
+    /// Begins a gauge with labels. Add all its samples to the result, because each name may be begun only once.
     pub fn gauges<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, help, "gauge")
     }
 
-    /// A counter with labels: give every sample to what this returns. A name may be begun once only.
+    /// Begins a counter with labels. Add all its samples to the result, because each name may be begun only once.
     pub fn counters<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, help, "counter")
     }
 
-    /// Histograms with one label: give each to what this returns.
+    /// Begins a family of histograms with one label. Add each histogram to the result.
     pub fn histograms<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
         self.family(name, help, "histogram")
     }
@@ -105,7 +105,7 @@ impl Metrics {
     }
 }
 
-/// One metric, open for its samples.
+/// A metric whose help and type are written, and to which samples can be added.
 #[derive(Debug)]
 pub struct Family<'a> {
     text: &'a mut String,
@@ -118,7 +118,7 @@ impl Family<'_> {
         self.series("", labels, value)
     }
 
-    /// Adds one histogram. `buckets` are upper bounds that end with infinity, each with its own count alone.
+    /// Adds one histogram. Each bucket is an upper bound and a count that is not cumulative. The last bound is infinity.
     pub fn histogram(&mut self, label: (&str, &str), buckets: impl Iterator<Item = (f64, u64)>, sum: f64) {
         let mut total = 0;
         for (bound, count) in buckets {
@@ -147,7 +147,7 @@ impl Family<'_> {
     }
 }
 
-/// Letters, digits and underscores, no digit first. Colons are kept for recording rules.
+/// Whether `name` has only letters, digits and underscores, with no digit first. Colons are reserved for recording rules.
 fn is_name(name: &str) -> bool {
     !name.is_empty()
         && !name.as_bytes()[0].is_ascii_digit()

@@ -1,10 +1,9 @@
-//! Removals as the control file asks for them, and as they stand: the ledger's word with what this storage knows of
-//! itself on top.
+//! Submits removals for the control file, and reports their state: the ledger's record, plus this store's own progress.
 //!
-//! The ledger comes first in a submission: what it has refused must have changed nothing, and what it has taken is
-//! carried out whatever happens, so closing a fence is never undone. A tenant's physical removal is refused with
-//! `UNSUPPORTED_TENANT_LOCAL_CLEANUP` where its directory holds what is not proven to be its own. What another host
-//! asked for is accepted when the agent hears of it, and the agent then makes that check.
+//! A submission is recorded in the ledger before any fence closes. So a request that the ledger refuses changes nothing,
+//! and a closed fence never has to be undone. A tenant's physical removal is refused with
+//! `UNSUPPORTED_TENANT_LOCAL_CLEANUP` if its directory has a file that is not proven to belong to it. A request from
+//! another host is accepted when the agent sees it, and the agent then makes that check.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -38,25 +37,25 @@ pub struct Removals {
     pub(super) fleet: Option<Arc<EtcdLedger>>,
     agent: Arc<Agent>,
     questions: Questions,
-    /// Here because it must stop before the store is closed.
+    /// Kept here because a prefetch must stop before the store is closed.
     pub(super) prefetcher: Prefetcher,
-    /// The mount records into it, and the metrics show it.
+    /// The latencies of FUSE requests. The mount records them, and the metrics show them.
     pub(crate) request_times: Arc<super::request_times::RequestTimes>,
-    /// The mount sets it, and the status shows it.
+    /// How the mount serves requests. The mount sets this, and the status shows it.
     pub(crate) serving: crate::sync::Mutex<Option<Serving>>,
     /// The daemon's options for the status, each with whether tenants may see it.
     pub(crate) options: crate::sync::Mutex<Vec<(bool, String)>>,
-    /// The daemon sets it, and the metrics show it.
+    /// Counts the users of dead mounts for the metrics. The daemon sets it.
     pub(crate) dead_mounts: std::sync::OnceLock<Box<dyn DeadMounts>>,
 }
 
-/// Knows who still holds an earlier mount of the store.
+/// Knows which containers still use an earlier mount of the store, whose daemon is gone.
 pub(crate) trait DeadMounts: std::fmt::Debug + Send + Sync {
     /// The number of containers whose volume is such a mount.
     fn holders(&self) -> u64;
 }
 
-/// How the mount reads its requests.
+/// The members of the status that describe how the mount serves requests.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Serving {
     /// How many threads may take requests from the kernel, which is the value of `--event-loops` in force.
@@ -118,7 +117,7 @@ impl Removals {
             None => root.storage().take_part(&*ledger),
         })
         .map_err(of_fleet)?;
-        // What is pending is closed before anybody sees the mount: without this answer there is none.
+        // The pending scopes must be closed before programs see the mount, so the start waits for this answer.
         let mut standing =
             reached(&*ledger, progress, |_| ledger.standing(root.storage().identity())).map_err(of_fleet)?;
         root.storage().require_no_loss(&*ledger, &standing).map_err(of_fleet)?;
@@ -156,8 +155,7 @@ impl Removals {
         }))
     }
 
-    /// Ends what is under way where it is, and leaves the checkpoint of a clean stop. Called once, after the last
-    /// mount is gone.
+    /// Interrupts the running removals and closes the store, which writes a checkpoint. Call it once, after the unmount.
     pub fn close(&self) -> Result<()> {
         self.prefetcher.stop();
         self.agent.stop();
@@ -166,7 +164,7 @@ impl Removals {
         self.store.lifecycle().close()
     }
 
-    /// Drops in the background what earlier daemons have kept of deleted tenants.
+    /// Drops, in the background, the ledger's rows of tenants that were deleted under earlier daemons.
     pub(crate) fn drop_deleted_tenants(&self) {
         self.agent.drop_deleted_tenants();
     }
@@ -176,23 +174,23 @@ impl Removals {
         &self.store
     }
 
-    /// What the status calls the coordinator.
+    /// The coordinator's name in the status: `local`, or the address of etcd.
     pub fn coordinator(&self) -> String {
         self.ledger.coordinator()
     }
 
-    /// The highest generation requested, from memory: a status waits neither for a coordinator nor for a disk. Absent while a
-    /// coordinator does not answer.
+    /// The highest generation that was requested, or `None` while a fleet's coordinator does not answer. It comes from
+    /// memory, because a status must wait neither for a coordinator nor for a disk.
     pub fn highest(&self) -> Option<Generation> {
         if self.is_shared() { self.agent.heard() } else { Some(self.agent.newest()) }
     }
 
-    /// Whether others have to do with the ledger.
+    /// Whether other hosts share the ledger, as in a fleet.
     pub fn is_shared(&self) -> bool {
         self.ledger.poll_every().is_some()
     }
 
-    /// Every storage that takes part; nobody where the ledger is the store's own.
+    /// The stores that are registered in the fleet. The list is empty for a local ledger.
     pub fn storages(&self) -> Result<Vec<StorageStatus>> {
         self.ledger.storages()
     }
@@ -204,45 +202,45 @@ impl Removals {
         }
     }
 
-    /// What keeps the coordinator from its work, and since when: that nothing is heard of it, or that it records nothing.
+    /// Why the coordinator cannot be read or does not accept writes, and since when. `None` if it works.
     pub fn trouble(&self) -> Option<Trouble> {
         self.agent.trouble().or_else(|| self.ledger.unrecorded())
     }
 
-    /// Whether the coordinator took what was to be recorded last.
+    /// Whether the coordinator answers, and has accepted the last write.
     pub fn is_recorded(&self) -> bool {
         self.agent.trouble().is_none() && self.ledger.unrecorded().is_none()
     }
 
-    /// How many storages are there of those that take part, as last counted.
+    /// How many stores of the fleet are present and absent, as last counted.
     pub fn census(&self) -> Option<Census> {
         self.ledger.census()
     }
 
-    /// What an operator should change of the coordinator though all goes on.
+    /// A change to the coordinator's set-up that is advisable although everything works.
     pub fn advice(&self) -> Option<String> {
         self.ledger.advice()
     }
 
-    /// Requests that are not complete; of a tenant, those that include it.
+    /// The number of requests that are not complete. With a tenant, only those whose scope includes that tenant count.
     pub fn pending_count(&self, tenant: Option<&Tenant>) -> usize {
         self.agent.open_count(tenant)
     }
 
-    /// Asks for a removal. When it returns, the request is durable, and a boundary: nothing that its scope held is found here any
-    /// more, and no write that begins from now on is lost to it. Does not wait for the deletion.
+    /// Requests a removal, without waiting for the deletion. When this returns, the request is durable, none of the scope's
+    /// old values is visible on this host, and the removal takes no write that begins from now on.
     ///
-    /// The ledger comes first: what it refuses has changed nothing, and what it has taken is carried out whatever happens, so
-    /// closing the scope then is not to be undone. A crash in between answers nobody, and the next start closes the scope.
+    /// The request is recorded in the ledger before the scope is closed, so a refusal by the ledger changes nothing. After
+    /// a crash between the two steps, the caller has no answer, and the next start closes the scope.
     ///
     /// # Errors
-    /// [`Kind::UnknownTenant`]; [`Kind::UnprovenOwnership`] where a physical removal of a tenant would meet what is not
-    /// proven to be its own, [`Kind::UnsupportedCleanup`] where one of all would leave values: then nothing has changed, the
-    /// ledger included.
+    /// [`Kind::UnknownTenant`]. [`Kind::UnprovenOwnership`] if a tenant's physical removal would meet a file that is not
+    /// proven to be the tenant's. [`Kind::UnsupportedCleanup`] if a global removal would leave values behind. After these
+    /// errors nothing has changed, not even in the ledger.
     pub fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
         let known = match id.map(|id| self.ledger.request(&RequestName::Id(id.to_owned()))) {
             Some(Err(e)) if e.kind() == Kind::NotFound => None,
-            // Who cannot be asked has not said that there is none.
+            // Any other error fails the call: a ledger that cannot be asked may still have a request with this id.
             asked => asked.transpose()?,
         };
         let is_known = known.is_some_and(|known| (&known.scope, known.mode) == (scope, mode));
@@ -259,13 +257,13 @@ impl Removals {
             self.agent.accept(&[Pending::of(&request)]);
             self.agent.take_on(&request);
         } else if request.state != RequestState::Complete {
-            // Whoever made it may still be on the way to here.
+            // The caller who first submitted this id may not have closed the scope yet.
             self.agent.accept_pending()?;
         }
         Ok(Submitted { request: self.as_of_now(request), fresh })
     }
 
-    /// Refuses a tenant that no host is known or able to have, and a scope that this host cannot clear.
+    /// Refuses a tenant that no host of the fleet may have, and a scope that this host cannot clear.
     fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
         if let Some(tenant) = scope.tenant()
             && let Err(unknown) = self.store.records().tenant_epoch(tenant)
@@ -282,18 +280,18 @@ impl Removals {
         if mode == Mode::Physical { self.store.removing().prove_ownership(scope) } else { Ok(()) }
     }
 
-    /// A request, in its state of now.
+    /// Returns a request, with its current state on this host.
     pub fn request(&self, name: &RequestName) -> Result<Request> {
         self.ledger.request(name).map(|r| self.as_of_now(r))
     }
 
-    /// Every request that is kept, in its state of now, oldest first.
+    /// Returns all requests that the ledger keeps, oldest first, each with its current state on this host.
     pub fn requests(&self) -> Result<Vec<Request>> {
         Ok(self.ledger.requests()?.into_iter().map(|r| self.as_of_now(r)).collect())
     }
 
-    /// How many requests there are in each state, without asking a coordinator: of its complete ones nothing is said. Waits for no
-    /// disk that hangs ([`Kind::NoAnswer`]).
+    /// Counts the requests in each state. In a fleet the counts come from memory, and leave out the complete requests.
+    /// Fails with [`Kind::NoAnswer`] instead of waiting if the disk of a local ledger hangs.
     pub fn counts(&self) -> Result<BTreeMap<RequestState, u64>> {
         let unfinished =
             [RequestState::Pending, RequestState::Removing, RequestState::Applied, RequestState::Failed];
@@ -314,8 +312,8 @@ impl Removals {
         Ok(counts)
     }
 
-    /// What this storage's removal for a request has done so far: the records that it deleted, and, where a legacy directory is
-    /// attached, how many entries there are no records, which none takes.
+    /// The members of a reply that tell this store's work for a request so far: `deleted_records`, and for a global removal
+    /// `left_alone`, the number of entries in an attached legacy directory that are not records and so stay.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
         let deleted = self.store().removing().removed_records(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
@@ -325,15 +323,15 @@ impl Removals {
         done
     }
 
-    /// The generations whose attempts end from now on: acknowledged, or failed. Each end is told once, after
-    /// [`Removals::request`] shows it.
+    /// Returns a channel that gets the generation of each attempt that ends from now on, whether it succeeds or fails. Each
+    /// end is sent once, after [`Removals::request`] shows it.
     pub fn outcomes(&self) -> mpsc::Receiver<Generation> {
         let (sender, receiver) = mpsc::channel();
         self.on_outcome(move |generation| sender.send(generation).is_ok());
         receiver
     }
 
-    /// The same by calls, until `listener` returns `false`. It runs under the agent's lock, so it only hands the generation on.
+    /// Like [`Removals::outcomes`], but calls `listener`, under the agent's lock, until it returns `false`.
     pub fn on_outcome(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
         self.agent.on_outcome(listener);
     }
@@ -346,7 +344,7 @@ impl Removals {
     pub fn wait_until_open(&self, progress: &mut dyn FnMut(&str, u64)) -> Result<()> {
         let outcomes = self.outcomes();
         loop {
-            // An attempt of an earlier start says nothing of this one.
+            // Ask the store first: a failure in the ledger may be that of an attempt before this start.
             let state = self.store.reporter().status().state;
             if state == "ready" {
                 return Ok(());
@@ -370,18 +368,18 @@ impl Removals {
         }
     }
 
-    /// Attempts failed removals again, at once: one, or all. How many there were.
+    /// Retries at once the failed removal with this generation, or all failed removals. Returns their number.
     pub fn retry(&self, generation: Option<Generation>) -> Result<usize> {
         let request = generation.map(|g| self.ledger.request(&RequestName::Generation(g))).transpose()?;
         Ok(self.agent.retry(request.as_ref().map(|r| &r.scope)))
     }
 
-    /// Retries the failed removals that keep one tenant closed; how many there were.
+    /// Retries the failed removals that keep one tenant closed. Returns their number.
     pub(super) fn retry_tenant(&self, tenant: &Tenant) -> usize {
         self.agent.retry(Some(&Scope::Tenant(tenant.clone())))
     }
 
-    /// What a storage has not acknowledged; of this one also what it has, as long as that keeps its scope closed.
+    /// The removals that a store has not acknowledged. For this store, also acknowledged ones whose scope is still closed.
     pub fn poll(&self, storage: Uuid) -> Result<Vec<Pending>> {
         let mut pending = self.ledger.poll(storage)?;
         if storage == self.store.storage().identity() {
@@ -396,7 +394,7 @@ impl Removals {
         Ok(pending)
     }
 
-    /// The mode of a scope's removal. One that this store had missed is physical, and has the baseline's generation.
+    /// The mode of a scope's removal. A removal that this store missed has no request of its own, and is physical.
     fn mode_of(&self, scope: &Scope, generation: Generation) -> Result<Mode> {
         match self.ledger.request(&RequestName::Generation(generation)) {
             Ok(request) if request.scope == *scope => Ok(request.mode),
@@ -405,15 +403,15 @@ impl Removals {
         }
     }
 
-    /// Whether a request is over as far as this store goes: acknowledged, and its scope open again.
+    /// Whether this store has finished a request: it has acknowledged it, and has opened its scope again.
     pub fn is_over_here(&self, request: &Request) -> bool {
         let own = self.store.storage().identity();
         !self.agent.holds(&request.scope, request.generation)
             && (request.state == RequestState::Complete || request.acked.contains(&own))
     }
 
-    /// Acknowledges for a storage. For this one only what it has applied; for another one nothing that it has not acknowledged
-    /// itself, since nobody else knows what it has applied.
+    /// Acknowledges a removal on behalf of a store. For this store, the removal must be applied. For another store, this
+    /// only repeats an acknowledgement that it has made itself, because only that store knows what it has applied.
     pub fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
         let own = self.store.storage();
         if storage == own.identity() && !own.covers(scope, generation) {
@@ -440,12 +438,12 @@ impl Removals {
             }
         }
         let done = self.ledger.ack(storage, scope, generation);
-        // Also after an error: perhaps only the answer was lost.
+        // The agent must also look after an error, because the ledger may have recorded the change and lost the answer.
         self.agent.look_for_changes();
         done
     }
 
-    /// Retires a storage identity for good; not the one that is open here, and one whose daemon runs only if `forced`.
+    /// Retires another store for good. If its daemon is running, that needs `forced`.
     pub fn forget(&self, storage: Uuid, forced: bool) -> Result<()> {
         if storage == self.store.storage().identity() {
             return Err(invalid(format!(
@@ -457,7 +455,7 @@ impl Removals {
         done
     }
 
-    /// The ledger keeps what all agree on; what this storage is doing is known here.
+    /// Refines the state that the ledger has for a request with this store's own progress, which the ledger does not know.
     fn as_of_now(&self, mut request: Request) -> Request {
         if request.state == RequestState::Complete {
             if !self.agent.holds(&request.scope, request.generation) {
@@ -472,15 +470,15 @@ impl Removals {
         request
     }
 
-    /// How far this storage is with a request that is not complete, and why its last attempt failed.
+    /// This store's progress with a request that is not complete, and why its last attempt failed.
     fn state_here(&self, scope: &Scope, generation: Generation) -> (RequestState, Option<String>) {
         let is_running = self.agent.is_running(scope, generation);
         let failed = self.agent.covering(scope, generation).and_then(|state| state.failed);
         if !is_running && failed.is_some() {
-            // What was applied may have failed to be acknowledged.
+            // This test comes before the marker's, because an attempt can also fail at the acknowledgement.
             (RequestState::Failed, failed)
         } else if self.store.storage().applied().covers(scope, generation) {
-            // The ledger keeps no error of a request that it has as complete, whose scope has failed to open.
+            // Pass the error on: if the scope has failed to open, the ledger has the request as complete, without an error.
             (RequestState::Applied, failed)
         } else if is_running {
             (RequestState::Removing, None)
@@ -501,7 +499,7 @@ fn accept_requested(store: &Store, ledger: &dyn Ledger) -> Result<()> {
     Ok(())
 }
 
-/// What a coordinator answers, asked until it does: a host may start before the cluster has its quorum.
+/// Calls `ask` until the coordinator is reachable, because a host may start before the etcd cluster has its quorum.
 fn reached<T>(
     ledger: &dyn Ledger,
     progress: &mut dyn FnMut(&str, u64),
@@ -524,13 +522,13 @@ fn reached<T>(
     }
 }
 
-/// Has the ledger of a fleet count as it is, though it went backwards: the generation that it was at, and the one that it
-/// goes on after.
+/// Declares a fleet's ledger valid although it went backwards, as after a restore from a backup. Returns its highest
+/// generation until now, and the generation after which it continues.
 pub fn bump_at(settings: &EtcdSettings) -> Result<(Generation, Generation)> {
     EtcdLedger::new(settings)?.bump()
 }
 
-/// Retires a storage identity at the ledger of a store that is not mounted; not the store's own.
+/// Retires another store in the local ledger of the unmounted store at `root`.
 pub fn forget_at(root: &Path, storage: Uuid) -> Result<()> {
     let root = StoreRoot::lock(root)?;
     if let Some(coordinator) = root.storage().coordinator()? {
@@ -604,7 +602,7 @@ mod tests {
         });
     }
 
-    /// Acknowledged here, a request is open until its other target has acknowledged it.
+    /// A request that this store has acknowledged stays pending until its other target store has acknowledged it too.
     #[test]
     fn a_request_of_two_targets_is_pending_until_both_have_acknowledged_it() {
         let dir = tempfile::tempdir().unwrap();
@@ -617,7 +615,7 @@ mod tests {
         assert_eq!(outcomes.recv_timeout(Duration::from_secs(60)), Ok(made.generation));
         assert!(wait_until(|| removals.store().closed_scopes().is_empty()));
         assert_eq!(removals.pending_count(None), 1);
-        // Nobody else's word is as good as its own.
+        // This store cannot acknowledge on behalf of the other store.
         let e = removals.ack(other, &scope, made.generation).unwrap_err();
         assert_eq!((e.kind(), removals.pending_count(None)), (Kind::Invalid, 1), "{e}");
         removals.ledger.ack(other, &scope, made.generation).unwrap();
@@ -628,7 +626,7 @@ mod tests {
         removals.close().unwrap();
     }
 
-    /// Two hosts and one etcd: a request made at one is carried out by both, and complete when both have acknowledged it.
+    /// Two hosts share one etcd. Both carry out a request made at either, which is complete when both have acknowledged it.
     #[test]
     fn two_stores_at_one_coordinator_carry_out_what_either_was_asked() {
         let Some(server) = EtcdServer::shared() else { return };
@@ -646,7 +644,7 @@ mod tests {
             assert!(removals.store().storage().covers(&scope, made.generation));
             assert!(wait_until(|| removals.pending_count(None) == 0));
         }
-        // One that is away holds up the next, which is complete when it is back.
+        // An absent store keeps the next request incomplete until it is back.
         two.close().unwrap();
         drop(two);
         let made = one.submit(&Scope::Global, Mode::Physical, None).unwrap().request;
@@ -662,15 +660,15 @@ mod tests {
         }
     }
 
-    /// What a mount must know is what is pending. A coordinator that falls silent after it has said so holds up nothing, and a
-    /// request that it may know is not taken for one that there is not.
+    /// A start needs only the list of pending removals, so a coordinator that falls silent after sending it does not block
+    /// the start. A submission with an id then fails as unreachable, because the ledger may have that id.
     #[test]
     fn a_coordinator_that_is_silent_again_keeps_no_store_from_opening() {
         let Some(server) = EtcdServer::shared() else { return };
         let direct = server.settings();
         let pass = passing_on(server);
         let silent = Arc::new(AtomicBool::new(false));
-        // The whole key, between its quotes: a start also looks for fleets below it.
+        // Match the whole key, with its quotes, because a start also reads longer keys with this prefix.
         let floors = format!("\"{}\"", STANDARD.encode(format!("{}/floor/", direct.prefix)));
         let is_silent = Arc::clone(&silent);
         let (endpoint, _) = serving(move |asked| {
@@ -692,7 +690,7 @@ mod tests {
         removals.close().unwrap();
     }
 
-    /// A daemon whose coordinator is gone serves, refuses what it cannot record, and goes on when it is back.
+    /// While its coordinator is down, a daemon serves values but refuses removals. It takes them again afterwards.
     #[test]
     fn without_its_coordinator_a_store_serves_and_refuses_requests() {
         let Some(mut server) = EtcdServer::start(&[]) else { return };
@@ -714,7 +712,7 @@ mod tests {
         removals.close().unwrap();
         drop(removals);
 
-        // A start waits for the first answer, and says for whom.
+        // A start waits for the coordinator's first answer, and its progress names the endpoint.
         server.stop();
         let said = std::sync::Mutex::new(Vec::new());
         let removals = std::thread::scope(|s| {

@@ -1,4 +1,4 @@
-//! Tells the log when a daemon's store has replaced one that removals still wait for, as after a blank drive.
+//! Logs a warning if this host's store has replaced one that removals still wait for, as after the drive was erased.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::ledger::{EtcdLedger, Ledger, StorageStatus};
 use crate::printable::shell_word;
 use crate::sync::spawn;
 
-/// Looks for such stores in the background.
+/// Starts a thread that looks for absent stores which this host ran earlier, and logs how to retire them.
 pub(super) fn report(ledger: &Arc<EtcdLedger>, mountpoint: &Path) {
     let ledger = Arc::downgrade(ledger);
     let mountpoint = mountpoint.to_owned();
@@ -19,7 +19,7 @@ pub(super) fn report(ledger: &Arc<EtcdLedger>, mountpoint: &Path) {
     }
 }
 
-/// The second look is for a store whose daemon has just died, and counts as present until its lease ends.
+/// Checks twice, because a store whose daemon has just died counts as present until its lease in etcd ends.
 fn look_twice(ledger: &Weak<EtcdLedger>, mountpoint: &Path) {
     let mut reported = BTreeSet::new();
     let Some(first) = ledger.upgrade() else { return };

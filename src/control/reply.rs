@@ -96,18 +96,17 @@ use serde_json::{Map, Value};
 use crate::error::Error;
 use crate::printable;
 
-/// `{"ok":true,...}` and a newline: a command was done, and these are its answers. A member `ok` in `fields` is
-/// left out.
+/// The reply to a command that succeeded: `{"ok":true,...}` with `fields`, and a newline. A field `ok` is left out.
 pub fn ok(fields: &Map<String, Value>) -> String {
     line(true, fields.iter().map(|(name, value)| (name.as_str(), value)))
 }
 
-/// `{"ok":false,...}` and a newline: why a command was not done.
+/// The reply to a command that failed: `{"ok":false,...}` with the error, and a newline.
 pub fn failure(error: &Error) -> String {
     failure_of(error, &Map::new())
 }
 
-/// The same, and what failed.
+/// Like [`failure`], with further `fields` that say what failed.
 pub fn failure_of(error: &Error, fields: &Map<String, Value>) -> String {
     let why = [
         ("error", Value::from(error.errno_name())),
@@ -118,14 +117,14 @@ pub fn failure_of(error: &Error, fields: &Map<String, Value>) -> String {
     line(false, why.iter().map(|(name, value)| (*name, value)).chain(what))
 }
 
-/// JSON escapes every control character, so a reply never holds a newline but its last byte.
+/// Builds one reply. JSON escapes every control character, so the only newline is the last byte.
 fn line<'a>(ok: bool, fields: impl Iterator<Item = (&'a str, &'a Value)>) -> String {
     let mut line = format!("{{\"ok\":{ok}");
     for (name, value) in fields.filter(|(name, _)| *name != "ok") {
         line.push_str(&format!(",{}:{value}", Value::from(name)));
     }
     line.push_str("}\n");
-    // Who asks by a shell has the reply on a terminal.
+    // The reply may be shown on a terminal, so escape what is not printable.
     printable::lines(&line).into_owned()
 }
 

@@ -65,21 +65,21 @@ use crate::store::Store;
 use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::status::{TenantCounts, TenantStatus};
 
-/// What only the mount knows.
+/// The facts for the status and the metrics that only the FUSE layer knows.
 #[derive(Debug, Clone, Copy)]
 pub struct MountFacts {
-    /// Whether the kernel moves the bytes.
+    /// Whether FUSE passthrough is in use, so that file data bypasses the daemon.
     pub passthrough: bool,
-    /// Allocated bytes of what is open and has lost its name.
+    /// Allocated bytes of the files that were deleted but are still open.
     pub unlinked_bytes: u64,
-    /// Whether the kernel tells the daemon who its clients are, wherever they run.
+    /// Whether the daemon can tell which process makes a request, in whichever PID namespace that process runs.
     pub tells_clients_apart: bool,
 }
 
-/// The status object; for a tenant's own control directory, of that tenant alone.
+/// Builds the status object of the store, or only of `tenant` for that tenant's own control directory.
 ///
 /// # Errors
-/// [`crate::error::Kind::UnknownTenant`] of one that is gone.
+/// [`crate::error::Kind::UnknownTenant`] if the tenant no longer exists.
 pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> Result<Map<String, Value>> {
     let store = removals.store();
     let of_store = match tenant {
@@ -147,7 +147,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         steps: long_steps(steps.iter(), tenant.is_none()),
         tenant_steps: Some(busy.map(own_steps).collect()),
         coordinator: Some(removals.coordinator()),
-        // Where the ledger does not answer, the store's own number stays: the epochs say how far it was.
+        // While the ledger does not answer, show the latest generation that this store has applied.
         generation: Some(removals.highest().map_or(of_store.generation, |generation| generation.0)),
         pending_requests: Some(removals.pending_count(tenant) as u64),
         fleet_health: removals.is_shared().then(|| fleet_health(removals)),
@@ -169,7 +169,6 @@ pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<Strin
     Some(format!("the store is being opened{progress}"))
 }
 
-/// The members of a JSON object.
 pub(super) fn members(object: Value) -> Map<String, Value> {
     if let Value::Object(members) = object { members } else { Map::new() }
 }
@@ -225,17 +224,17 @@ fn options(removals: &Removals, is_for_tenant: bool) -> Vec<String> {
     shown.map(|(_, word)| word.clone()).collect()
 }
 
-/// Long steps that advance, by their names. A tenant gets no counts of those that may be about other tenants' keys.
+/// Maps each advancing long step's name to its count. A tenant gets no counts that may reveal other tenants' keys.
 fn long_steps<'a>(steps: impl Iterator<Item = &'a Advancing>, with_counts: bool) -> Steps {
     steps.map(|step| (step.phase.name().to_owned(), with_counts.then_some(step.count))).collect()
 }
 
-/// The directories of these tenants, and the bytes of their records.
+/// The number of directories of these tenants, and the bytes of the directories' records.
 fn directories(counts: &[TenantCounts]) -> (u64, u64) {
     (counts.iter().map(|c| c.directories).sum(), counts.iter().map(|c| c.directory_bytes).sum())
 }
 
-/// How the coordinator is, and who takes part, as last heard.
+/// The coordinator's state and the numbers of present and absent stores, as last seen.
 fn fleet_health(removals: &Removals) -> FleetHealth {
     let trouble = removals.trouble();
     let census = removals.census();
@@ -270,7 +269,7 @@ pub fn request(request: &Request) -> Map<String, Value> {
     }))
 }
 
-/// The answer to a submission. One whose id was asked for before has removed nothing, and says so.
+/// The reply to a submitted removal. If its id was used before, a `note` says that nothing was removed now.
 pub fn submitted(submitted: &Submitted) -> Map<String, Value> {
     let mut object = request(&submitted.request);
     object.insert("repeated".into(), json!(!submitted.fresh));
@@ -287,16 +286,16 @@ pub fn submitted(submitted: &Submitted) -> Map<String, Value> {
     object
 }
 
-/// A time as people write it: `2026-12-22 15:04:05 UTC`.
+/// Formats milliseconds since 1970, as in `2026-12-22 15:04:05 UTC`.
 fn utc(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
-/// Requests with whom they wait for: which host that is, and when it was last heard of.
+/// The JSON objects of requests, with the host, state and last contact of each store that they still wait for.
 ///
 /// # Errors
-/// What asking the ledger says.
+/// The ledger's error, if it cannot list the fleet's stores.
 pub fn named(removals: &Removals, requests: &[Request]) -> Result<Vec<Map<String, Value>>> {
     Ok(each_named(removals, requests)?.collect())
 }
@@ -350,7 +349,7 @@ fn replacement(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
     replaced_by.map(|storage| ("replaced_by".to_owned(), json!(storage)))
 }
 
-/// A storage of a fleet.
+/// The JSON object of one store of a fleet.
 pub fn storage(storage: &StorageStatus) -> Map<String, Value> {
     let tenants: Map<String, Value> =
         storage.acked.tenants.iter().map(|(tenant, g)| (tenant.to_string(), json!(g))).collect();
@@ -364,14 +363,14 @@ pub fn storage(storage: &StorageStatus) -> Map<String, Value> {
     }))
 }
 
-/// What a storage has yet to apply.
+/// The JSON object of a removal that a store has yet to acknowledge.
 pub fn pending(pending: &Pending) -> Map<String, Value> {
     let Pending { scope, generation, mode } = pending;
     let tenant = scope.tenant().map(Tenant::as_str);
     members(json!({ "scope": scope.word(), "tenant": tenant, "generation": generation, "mode": mode }))
 }
 
-/// The metrics, in the Prometheus text format; for a tenant's own control directory without those of others.
+/// The metrics in the Prometheus text format. With `tenant`, the series of the other tenants are left out.
 pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> String {
     let mut status = removals.store().reporter().status();
     let counters = &removals.store().counters;
@@ -442,7 +441,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
         let help = "Older legacy copies that could not be deleted.";
         m.counter("fencefs_attached_retire_errors_total", help, attached.failed_retirements);
     }
-    // Left out where the ledger cannot be asked: no number is better than a wrong one.
+    // The gauge is left out while the ledger does not answer, because a missing number is better than a wrong one.
     if let Some(generation) = removals.highest() {
         m.gauge("fencefs_generation", "Generation of the newest removal request.", generation.0);
     }

@@ -14,10 +14,9 @@ const BYTES: usize = KEYS_AT + 15360;
 
 pub(crate) const RETAIN: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 10);
 
-/// The keys that a program asks to retain.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RetainBatch {
-    /// 0 ends their retentions.
+    /// How long the keys are to be protected from eviction. 0 ends their retentions.
     pub(crate) seconds: u32,
     pub(crate) keys: Vec<Box<[u8]>>,
 }

@@ -1,7 +1,7 @@
-//! The table of what each FUSE request and each control command does in a stand-in.
+//! The table of what each FUSE request and control command does in a stand-in, the small store that replaces the real one.
 //!
-//! A client sees nothing from a stand-in that a full cache could not also do, by evicting and by refusing puts.
-//! Any other change is carried into the store whole (`store/stand_in/change_back.rs`), or waits, or fails.
+//! To a client, a stand-in behaves like a full cache, which may evict values and refuse puts. Any other change is either
+//! carried into the store whole (`store/stand_in/change_back.rs`), or waits, or fails.
 //!
 //! # The stand-in (docs/reference/operations.md)
 //!
@@ -89,12 +89,12 @@ pub(crate) enum Attribute {
     Pin,
     Retention,
     Epoch,
-    /// An ACL, or a switch of a tenant. An outline has these.
+    /// An ACL, or an attribute that configures a tenant. The store's outline, from which a stand-in begins, has these.
     Setting,
     Other,
 }
 
-/// What a request is about.
+/// The kind of file, directory or name that a request is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
     Directory,
@@ -118,7 +118,7 @@ pub(crate) enum Treatment {
     Serve,
     /// Serves, and warns that the old drive's return can undo the change.
     Warn,
-    /// Leaves the request to the store.
+    /// Keeps the request waiting until the real store serves.
     Wait,
     /// Fails with ENOSPC, as a full cache does.
     Refuse,
@@ -137,14 +137,14 @@ pub(crate) fn treatment(disk: &Disk, asked: Asked<'_>, subject: Subject) -> Trea
     }
 }
 
-/// The treatment during a scan, and the treatment without a drive. No row has a wildcard for the request.
+/// Returns the treatment while the store is being opened, and that without a drive. No row has a wildcard for the request.
 fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Treatment) {
     use Asked::*;
     use Subject::*;
     use Treatment::*;
     let with_epochs = if knows_epochs { Serve } else { Fail };
     match (asked, subject) {
-        // A miss is a true answer to a get, unless the tenant never evicts.
+        // A cache may answer any get with a miss, except in a tenant that never evicts.
         (Lookup | Getattr | Access | Readlink | Getxattr | Open, Unevictable) => (Wait, Fail),
         (Open, ControlFile) => (Wait, Serve),
         (Open, LedgerFile) => (Wait, Fail),
@@ -154,7 +154,7 @@ fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Tr
         (Statfs, Unevictable | UnevictableDirectory) => (Wait, Serve),
         (Statfs, _) => (Serve, Serve),
 
-        // A new name evicts the stored value of its key. An unnamed file would not outlast a wait.
+        // A new name evicts the key's stored value. A link cannot wait: its O_TMPFILE file ends with the stand-in's daemon.
         (Link, Protected) | (LinkBatch, _) => (Refuse, Refuse),
         (Create | Mknod | Symlink | Link | Mkdir | Rename, Unevictable | Protected) => (Wait, Fail),
         (Rename | Rmdir, UnevictableDirectory) => (Wait, Fail),
@@ -170,7 +170,7 @@ fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Tr
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange, Unevictable) => (Serve, Fail),
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange | Flush | Release | Poll, _) => (Serve, Serve),
 
-        // The change back may evict any file, so a stand-in promises no pin. An engine must not wait for a retention.
+        // The return to the store may evict any file, so no pin is promised. An engine must not wait for a retention.
         (Setattr | ChangeXattr(_), Unevictable) | (ChangeXattr(Attribute::Pin), _) => (Wait, Fail),
         (RetainBatch | ChangeXattr(Attribute::Retention), _) => (Fail, Fail),
         (Setattr | ChangeXattr(Attribute::Setting), Directory | UnevictableDirectory) => (Wait, Serve),
@@ -178,7 +178,7 @@ fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Tr
         (ChangeXattr(Attribute::Epoch), _) => (Serve, with_epochs),
         (Setattr | ChangeXattr(Attribute::Setting | Attribute::Other), _) => (Serve, Serve),
 
-        // A command's subject is its tenant's directory. During a scan, it already waits at the open of the control file.
+        // A command's subject is its tenant's directory. While the store opens, opening the control file already waits.
         (Control(Line::Command(command)), _) => match command {
             Command::Help | Command::Status | Command::Tenants | Command::Check => (Wait, Serve),
             Command::Prefetch(_) | Command::Requests | Command::Retry { generation: None } => (Wait, Serve),

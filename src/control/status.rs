@@ -69,7 +69,7 @@ use crate::store::served::ServedReport;
 use crate::store::sizing::SizingReport;
 use crate::store::traffic::AgeSummary;
 
-/// The long steps that advance, by their names, with their counts.
+/// Maps the name of each long step that is making progress to its count of work done.
 pub(crate) type Steps = BTreeMap<String, Option<u64>>;
 
 /// The status of a mount, or of one tenant.

@@ -4,7 +4,6 @@ use super::prometheus::{Family, Metrics};
 use crate::store::Store;
 use crate::store::status::{DISK_FAILED, StoreStatus, TenantCounts, TenantStatus};
 
-/// Adds the metrics of the tenants that `status` lists.
 pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
     let counts = store.reporter().tenant_counts(status);
     let of_status = |family: Family<'_>, value: fn(&TenantStatus) -> u64| {

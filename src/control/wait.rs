@@ -1,4 +1,4 @@
-//! `remove-all ... wait=TIME`: what is known of the removal, and when that ends the wait.
+//! Serves `remove-all ... wait=TIME`: polls the ledger for the removal's state, and decides when the wait ends.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, RequestState};
 
-/// The bounds of the pause between two questions to the ledger. The pause grows with the time waited.
+/// The bounds of the pause between two queries of the ledger. The pause grows with the time waited.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
@@ -37,13 +37,13 @@ pub(crate) struct RemovalWait {
     latest: Mutex<Latest>,
 }
 
-/// What the ledger said last.
+/// The ledger's latest answer about the request.
 struct Latest {
     request: Request,
     members: Map<String, Value>,
-    /// Why the last question got no answer.
+    /// Why the last query of the ledger failed.
     trouble: Option<Error>,
-    /// When the next question is due. It is `None` while one is under way.
+    /// When the next query is due. It is `None` while one is under way.
     due: Option<Instant>,
 }
 
@@ -56,18 +56,18 @@ impl RemovalWait {
     ) -> RemovalWait {
         let mut members = report::request(&accepted);
         members.extend(removals.done_here(&accepted));
-        // Even a request that is complete by now needs one question, which tells what it has left.
+        // Even a request that is already complete needs one query, which tells which files it has left in quarantine.
         let request = Request { state: RequestState::Pending, ..accepted.clone() };
         let latest = Latest { request, members, trouble: None, due: Some(began) };
         RemovalWait { accepted, began, limit, latest: Mutex::new(latest) }
     }
 
-    /// How long the ledger is left alone after an answer.
+    /// The pause between the ledger's answer and the next query.
     pub(crate) fn pause(&self) -> Duration {
         (self.began.elapsed() / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
     }
 
-    /// Returns true if a question is due. The caller must then call [`RemovalWait::ask`].
+    /// Returns true if a query of the ledger is due. The caller must then call [`RemovalWait::ask`].
     pub(crate) fn take_due_question(&self) -> bool {
         self.latest.lock().due.take_if(|due| *due <= Instant::now()).is_some()
     }
@@ -121,7 +121,6 @@ impl RemovalWait {
         Error::new(Kind::Coordinator(errno), message)
     }
 
-    /// The members of the reply that ends the wait.
     pub(super) fn members(&self) -> Map<String, Value> {
         self.latest.lock().members.clone()
     }

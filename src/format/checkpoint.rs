@@ -1,8 +1,8 @@
-//! The file `checkpoint`: what the index held at a clean stop, so that the next start need not walk the records.
+//! The file `checkpoint`: the index as of a clean stop, so that the next start need not scan the records.
 //!
-//! Little-endian. Head: magic, storage identity, XXH3-64 of the format file, XXH3-64 of the applied generations, the
-//! mark of the stop, handle of the data directory, number of tenants u32, number of entries u64. Then the tenants, then the entries: directories
-//! after the one that they are in, values coldest first. Last the XXH3-64 of everything before.
+//! Numbers are little-endian. The head has the magic, the store's ID, the XXH3-64 of the format file and of the markers,
+//! the stop's random mark, the data directory's file handle, the number of tenants (u32) and of entries (u64). The tenants
+//! follow, then the entries (parents first, values coldest first), and last the XXH3-64 of all preceding bytes.
 //!
 //! [`Checkpoint::decode`] accepts what [`Writer`] or the daemon writes and nothing else. The daemon writes and reads the file in pieces,
 //! since a large store's would add half to its memory.
@@ -17,95 +17,94 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, RecordKind, Tenant};
 
 const MAGIC: &[u8; 16] = b"FENCEFS-CHECK-4\n";
-/// The same without handles, as it was written before.
+/// The magic of the previous version, which has no file handles.
 const WITHOUT_HANDLES: &[u8; 16] = b"FENCEFS-CHECK-3\n";
 const PINNED: u8 = 1;
 const RECORDED: u8 = 2;
 /// The value's checksum has not been verified since a crash. Releases up to 0.5.0 refuse this flag, and scan.
 const UNVERIFIED: u8 = 4;
-/// Where an entry has its flags.
+/// The offset of the flags within an entry.
 const FLAGS_AT: usize = 5;
 const SUM_BYTES: usize = 8;
-/// More than any entry takes, or a tenant, or what precedes the tenants.
+/// An upper bound on the encoded size of an entry, of a tenant, and of the head.
 const MOST_ITEM_BYTES: usize = 66 << 10;
-/// How much of the file is read at a time.
 const READ_BYTES: u64 = 256 << 10;
 
 /// Stands for the number of shards of a tenant whose keys a removal has hidden. Such a tenant has no entries, and its keys and
 /// bytes are those that the removal is to delete.
 pub(crate) const BEING_REMOVED: u32 = u32::MAX;
 
-/// What a checkpoint was made of, and under.
+/// Identifies the store, and the state of that store, that a checkpoint belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// The store.
+    /// The store's ID.
     pub storage_id: Uuid,
     /// XXH3-64 of the format file.
     pub superblock: u64,
-    /// XXH3-64 of the generations that had been applied.
+    /// XXH3-64 of the store's markers, which are the generations of the removals that it had applied.
     pub applied: u64,
-    /// The stop that it was made at: random, and on the data as well.
+    /// The random mark of the clean stop. The checkpoint is valid only if the data directory has the same mark.
     pub stop: u128,
 }
 
-/// A tenant and what it held.
+/// A tenant's part of a checkpoint: its epoch and its totals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TenantPart {
-    /// Its name.
+    /// The tenant's name.
     pub tenant: Tenant,
-    /// Its epoch.
+    /// The tenant's epoch.
     pub epoch: Epoch,
-    /// Names in its epoch directory.
+    /// The number of entries in the tenant's epoch directory, which are its upper shard directories.
     pub shards: u32,
-    /// Values and symlinks.
+    /// The number of the tenant's values and symlinks.
     pub keys: u64,
-    /// Allocated bytes.
+    /// The tenant's allocated bytes.
     pub bytes: u64,
 }
 
 /// Seconds since 1970 and nanoseconds.
 pub type Moment = (i64, u32);
 
-/// What only a directory has.
+/// The fields that only a directory's entry has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryPart {
-    /// Whether a record keeps it.
+    /// Whether the directory has a record in the store. Otherwise it is only implied by the keys below it.
     pub recorded: bool,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user ID.
     pub uid: u32,
-    /// Group.
+    /// The group ID.
     pub gid: u32,
-    /// Last access, last change of the entries, last change of anything.
+    /// The atime, the mtime and the ctime.
     pub times: [Moment; 3],
 }
 
 /// A directory, value or symlink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointEntry<'a> {
-    /// The directory that it is in: the tenants count from 0, then their directories of pathless keys, then
-    /// the directories among the entries, in their order.
+    /// The number of the parent directory. The tenants' roots count from 0. Then come the tenants' directories for keys
+    /// that no path can name (pathless keys), and then the directories among the entries, in their order.
     pub parent: u32,
-    /// Its name there.
+    /// The entry's name in its parent directory.
     pub name: &'a [u8],
-    /// What it is.
+    /// Whether the entry is a value, a symlink or a directory.
     pub kind: RecordKind,
-    /// Out of eviction's reach.
+    /// Whether the entry is protected from eviction.
     pub pinned: bool,
     /// Allocated blocks of 512 bytes.
     pub blocks: u64,
-    /// Its place in the listing of its directory.
+    /// The entry's offset in a readdir of its parent directory.
     pub cookie: u64,
-    /// How a value was used, as the eviction order has it; 0 of a directory.
+    /// The eviction policy's summary of how a value was used. It is 0 for a directory.
     pub heat: u8,
-    /// What its filesystem calls a value's file; empty of a directory, and where that is not known.
+    /// The file handle of a value's record, from name_to_handle_at(2). It is empty for a directory, and if it is unknown.
     pub handle: &'a [u8],
     /// Present for a directory.
     pub directory: Option<DirectoryPart>,
 }
 
-/// Makes the bytes of a checkpoint.
+/// Encodes a checkpoint in memory.
 #[derive(Debug)]
 pub struct Writer {
     bytes: Vec<u8>,
@@ -114,19 +113,19 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// A checkpoint without entries. The handles that they will have are good where that of the data directory is `data`.
+    /// Begins a checkpoint. `data` is the data directory's file handle, without which the entries' handles are invalid.
     pub fn new(head: &Head, data: &[u8], tenants: &[TenantPart]) -> Writer {
         let entries_at = encode_head(head, data, &[], 0).len() - size_of::<u64>();
         Writer { bytes: encode_head(head, data, tenants, 0), entries: 0, entries_at }
     }
 
-    /// The next entry.
+    /// Appends an entry.
     pub fn entry(&mut self, entry: &CheckpointEntry<'_>) {
         encode_entry(&mut self.bytes, entry, false);
         self.entries += 1;
     }
 
-    /// The file.
+    /// Appends the checksum, and returns the bytes of the file.
     pub fn seal(mut self) -> Vec<u8> {
         self.bytes[self.entries_at..self.entries_at + 8].copy_from_slice(&self.entries.to_le_bytes());
         let sum = xxh3_64(&self.bytes);
@@ -156,7 +155,6 @@ pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entr
     bytes
 }
 
-/// Appends an entry to `out`.
 pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>, is_unverified: bool) {
     let recorded = entry.directory.is_some_and(|d| d.recorded);
     out.extend_from_slice(&entry.parent.to_le_bytes());
@@ -196,14 +194,14 @@ impl Sum {
         bytes
     }
 
-    /// The last bytes of the file.
+    /// The checksum of all pieces so far, as the file's last bytes hold it.
     pub(crate) fn end(&self) -> [u8; SUM_BYTES] {
         self.0.digest().to_le_bytes()
     }
 }
 
 fn put_handle(out: &mut Vec<u8>, handle: &[u8]) {
-    // Longer than any, it is as good as none.
+    // A handle whose length does not fit in one byte is stored as unknown.
     let handle = if handle.len() > u8::MAX.into() { &[] } else { handle };
     out.push(handle.len() as u8);
     out.extend_from_slice(handle);
@@ -214,12 +212,12 @@ fn handle_of<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
     take(rest, length.into())
 }
 
-/// A whole and sound checkpoint.
+/// A checkpoint in memory whose checksum and entries have been validated.
 #[derive(Debug)]
 pub struct Checkpoint<'a> {
-    /// What it was made of, and under.
+    /// The store and the state that the checkpoint belongs to.
     pub head: Head,
-    /// The handle of the data directory that it was made of.
+    /// The file handle of the store's data directory when the checkpoint was written.
     pub data: &'a [u8],
     /// The tenants.
     pub tenants: Vec<TenantPart>,
@@ -272,10 +270,10 @@ fn directory_of(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
     Ok(DirectoryPart { recorded, mode, uid, gid, times })
 }
 
-/// How entries are read: what their directories are numbered by, as far as they have come.
+/// The state for decoding entries: the numbers of the directories so far, against which each parent is checked.
 #[derive(Debug, Clone)]
 struct Directories {
-    /// Whether values have handles.
+    /// Whether this version of the format has a file handle for each value.
     handles: bool,
     /// The numbers of the directories of pathless keys, one for each tenant. Their entries' names are whole keys.
     pathless_dirs: Range<u32>,
@@ -366,14 +364,14 @@ fn preface_of<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
     Ok((Preface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles }, data, tenants))
 }
 
-/// The part of a file that is being decoded.
+/// A sliding window over the file, which holds the part that is being decoded.
 struct Window<R> {
     file: R,
     has_ended: bool,
     bytes: Vec<u8>,
     /// How many of `bytes` are decoded.
     at: usize,
-    /// Of all that precedes `bytes`.
+    /// The checksum of all that precedes `bytes` in the file.
     sum: Sum,
 }
 
@@ -392,7 +390,7 @@ impl<R: Read> Window<R> {
         Ok((item, &unread[..length]))
     }
 
-    /// Drops what is decoded, and reads on.
+    /// Drops the decoded bytes from the window, and reads the next part of the file.
     fn slide(&mut self) -> Result<()> {
         self.sum.of(&self.bytes[..self.at]);
         self.bytes.drain(..std::mem::take(&mut self.at));
@@ -471,7 +469,7 @@ impl Piece {
 }
 
 impl<'a> Checkpoint<'a> {
-    /// Reads the file, to its last byte. Anything else than what [`Writer::seal`] made is [`Kind::Corrupt`].
+    /// Decodes and validates a whole file. Anything that [`Writer::seal`] could not have made is [`Kind::Corrupt`].
     pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
         let body = bytes.len().checked_sub(SUM_BYTES).ok_or_else(|| bad("it is truncated"))?;
         let (body, mut sum) = bytes.split_at(body);
@@ -593,7 +591,7 @@ mod tests {
         let written: [(&[u8], bool); 3] = [
             (include_bytes!("../../mount-tests/fixtures/checkpoint-3"), false),
             (include_bytes!("../../mount-tests/fixtures/checkpoint-4"), true),
-            // A scan has found this value, and learned no handle.
+            // This checkpoint's value was found by a scan, which learns no file handles.
             (WITH_UNVERIFIED, false),
         ];
         for (bytes, has_handles) in written {
@@ -624,7 +622,7 @@ mod tests {
         let (head, tenants, mut entries) = sample();
         entries.iter_mut().for_each(|entry| entry.handle = &[]);
         let bytes = sealed(&head, &tenants, &entries);
-        // Without the data directory's, and the empty one of each value.
+        // Cut out the data directory's handle, and the length byte of each value's empty handle.
         let mut old = [&WITHOUT_HANDLES[..], &bytes[16..64], &bytes[67..bytes.len() - SUM_BYTES]].concat();
         for name in [&b"v\xff"[..], b"l"] {
             let at = old.windows(name.len() + 2).rposition(|w| w[0] == 0x23 && &w[2..] == name).unwrap();
@@ -649,7 +647,7 @@ mod tests {
         }
     }
 
-    /// A file that is wrong in itself although its checksum is right: never a panic, never accepted unless it is whole.
+    /// A malformed file with a correct checksum must cause no panic, and must be refused unless it is still valid.
     #[test]
     fn what_a_checksum_does_not_tell_is_checked() {
         let (head, tenants, entries) = sample();

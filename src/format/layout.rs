@@ -1,12 +1,12 @@
-//! Names below the store's root. The only place that spells a path of the managed data.
+//! The names of the files and directories in a store. No other module spells a path of the store's data.
 
 use crate::key::{Digest, Epoch, Tenant};
 
 /// The format file (JSON).
 pub const SUPERBLOCK: &str = "FENCEFS";
-/// Held with flock by the one daemon of the store; its text is that daemon's pid.
+/// The file that the store's one daemon locks with flock. It contains that daemon's pid.
 pub const LOCK: &str = "lock";
-/// On [`LOCK`]: `0` while a daemon has the store, `1` once it has closed it in order.
+/// An attribute of [`LOCK`]: `0` while a daemon has the store open, and `1` once it has closed the store cleanly.
 pub const CLOSED_XATTR: &str = "user.fencefs.closed";
 /// The attribute of the lock file that says how far a long start or stop is.
 pub(crate) const PROGRESS_XATTR: &str = "user.fencefs.progress";
@@ -14,9 +14,9 @@ pub(crate) const PROGRESS_XATTR: &str = "user.fencefs.progress";
 pub(crate) const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
 /// Eviction order at the last clean stop: a hint, never evidence that a key exists.
 pub const ORDER: &str = "order";
-/// What was known to be its tenant's at the last clean stop: a hint that spares looking into it.
+/// The evidence, as of the last clean stop, of which records belong to their tenant. It saves a removal from opening them.
 pub const PROVEN: &str = "proven";
-/// The index at the last clean stop: believed once, with its mark on the data.
+/// The index as of the last clean stop. A start uses it once, and only if the data directory has the same stop's mark.
 pub const CHECKPOINT: &str = "checkpoint";
 /// The retained keys of the checkpoint.
 pub(crate) const RETENTIONS: &str = "retentions";
@@ -26,17 +26,17 @@ pub(crate) const OPEN: &str = "open-files";
 pub(crate) const OUTLINE: &str = "outline";
 /// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.
 pub(crate) const SUPERSEDED: &str = "superseded";
-/// While a legacy directory is attached: its path. Removals that are pending then are about it too.
+/// Holds the path of the attached legacy directory, so that the removals that are pending at a start also clear it.
 pub const ATTACHED: &str = "attached";
-/// On XFS and btrfs: free blocks that the store holds for a full disk. It has no content.
+/// On ext4, XFS and btrfs, a file without content that reserves blocks, which the store frees when the disk is full.
 pub(crate) const SPARE: &str = "spare";
-/// Storage identity, removal requests, applied markers: outside the managed data.
+/// The database of the store's identity, removal requests and markers. It lies outside [`DATA`], which removals clear.
 pub const LEDGER: &str = "ledger.redb";
-/// The managed root. Whatever stands beside it is not touched.
+/// The directory of all records. A removal touches nothing beside it in the store.
 pub const DATA: &str = "data";
 /// Below [`DATA`]: values being written.
 pub const STAGING: &str = ".staging";
-/// Below [`DATA`]: scopes that a removal has fenced off.
+/// Below [`DATA`]: the old epoch directories that a removal has yet to delete.
 pub const TRASH: &str = ".trash";
 /// Below [`DATA`]: records that failed validation.
 pub const QUARANTINE: &str = ".quarantine";
@@ -46,17 +46,17 @@ pub const TENANTS: &str = "t";
 /// How the records of an epoch are spread over directories: two levels, each named by the next bits of the digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shards {
-    /// Bits that name a directory of either level.
+    /// How many bits of the digest name a directory at each of the two levels.
     level_bits: u32,
 }
 
 impl Shards {
-    /// `hh/hh`, 65,536 directories: of format 1, and of Mooncake's canonical layout.
+    /// `hh/hh`, which gives 65,536 directories. Format 1 and Mooncake's canonical layout use it.
     pub const MANY: Shards = Shards { level_bits: 8 };
-    /// `h/h`, 256 directories, of format 2: so few that those of a store in use are in memory.
+    /// `h/h`, which gives 256 directories. Format 2 uses it, because so few directories stay in the kernel's cache.
     pub const FEW: Shards = Shards { level_bits: 4 };
 
-    /// Bits of a digest that name its shard.
+    /// How many leading bits of a digest select its shard.
     pub fn bits(self) -> u32 {
         2 * self.level_bits
     }
@@ -71,7 +71,7 @@ impl Shards {
         (digest.to_u128() >> (u128::BITS - self.bits())) as u16
     }
 
-    /// The directories that lead to a digest's record, one in the other.
+    /// The names of the upper and the lower directory that hold a digest's record.
     pub fn levels(self, digest: Digest) -> [String; 2] {
         let number = self.of(digest);
         let digits = self.digits();
@@ -79,7 +79,7 @@ impl Shards {
             .map(|level| format!("{level:0digits$x}"))
     }
 
-    /// The same as a path below the epoch directory.
+    /// The path of a digest's shard, relative to the epoch directory.
     pub fn path(self, digest: Digest) -> String {
         self.levels(digest).join("/")
     }
@@ -104,7 +104,7 @@ impl Shards {
         self.level_bits.div_ceil(4) as usize
     }
 
-    /// What the name of a level says: lowercase hex digits, as many as it takes.
+    /// Parses the name of a shard directory, which must have exactly the level's number of lowercase hex digits.
     fn level(self, name: &[u8]) -> Option<u16> {
         let is_spelled =
             name.len() == self.digits() && name.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));

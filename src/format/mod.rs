@@ -1,4 +1,4 @@
-//! The bytes on disk: where each file stands, what a record's attribute holds, the format file. Pure.
+//! The formats on disk: file names, a record's attribute, the format file, the checkpoint, and Mooncake's files.
 
 pub mod checkpoint;
 pub mod layout;

@@ -1,4 +1,4 @@
-//! A record's metadata: one packed extended attribute, `user.fencefs`. The file itself is the payload alone.
+//! A record's metadata, packed in the extended attribute `user.fencefs`. The record's file contains only the payload.
 //!
 //! Little-endian, in order: version u8, flags u8, kind u8, tenant length u8, epoch u64, payload length u64,
 //! checksum u64 (only with that flag), key length u16, tenant, NUL, key, and, with that flag, the origin.
@@ -10,11 +10,11 @@
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 
-/// Name of the attribute.
+/// The name of the extended attribute.
 pub const XATTR: &str = "user.fencefs";
-/// Most bytes of it: what an ext4 xattr block leaves for a value.
+/// The attribute's maximum size, which is what an ext4 xattr block leaves for a value.
 pub const MAX_XATTR_BYTES: usize = 3900;
-/// Version written.
+/// The version of the attribute's format.
 pub const VERSION: u8 = 1;
 
 const EDITING: u8 = 1;
@@ -25,30 +25,30 @@ const SYNCED: u8 = 16;
 const KNOWN_FLAGS: u8 = EDITING | PINNED | CHECKSUM | ORIGIN | SYNCED;
 const HEAD_BYTES: usize = 4 + 8 + 8;
 
-/// The longest key of a tenant that an attribute of so many bytes can hold, with no checksum and no origin.
+/// The length of a tenant's longest key that fits in an attribute of `attribute_bytes`, without a checksum or an origin.
 pub fn longest_key(attribute_bytes: usize, tenant: &Tenant) -> usize {
     attribute_bytes.saturating_sub(HEAD_BYTES + 2 + tenant.as_str().len() + 1)
 }
 
-/// What the attribute says.
+/// The decoded metadata of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// What the payload is.
+    /// Whether the record is a value, a symlink or a directory.
     pub kind: RecordKind,
-    /// Opened for editing in place: length and checksum are settled at the last writer's close; until then the
-    /// file's own length counts.
+    /// The value is open for editing in place. The file's own length counts until the last writer's close, which updates
+    /// the length and the checksum here.
     pub editing: bool,
-    /// Kept out of eviction's reach.
+    /// The key is protected from eviction.
     pub pinned: bool,
-    /// All of it has been on the disk since it was made. What came later was written in place. Only in stores of format 2.
+    /// The whole value was once synced to the disk, and any later change was an edit in place. Only format 2 sets this.
     pub synced: bool,
-    /// The epoch under which it was published.
+    /// The tenant's epoch in which the record was published.
     pub epoch: Epoch,
-    /// Payload length at publication or at the last settling.
+    /// The payload's length at its publication, or at the end of the last edit in place.
     pub payload_bytes: u64,
     /// XXH3-64 of the payload.
     pub checksum: Option<u64>,
-    /// Owner of the key.
+    /// The tenant that owns the key.
     pub tenant: Tenant,
     /// The key.
     pub key: Key,
@@ -57,7 +57,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Packs the attribute. Longer than [`MAX_XATTR_BYTES`] is [`Kind::NameTooLong`].
+    /// Packs the attribute. Fails with [`Kind::NameTooLong`] if it would be longer than [`MAX_XATTR_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>> {
         let tenant = self.tenant.as_str().as_bytes();
         let key = self.key.as_bytes();
@@ -141,7 +141,7 @@ impl Record {
         })
     }
 
-    /// The key of this record where its file is named `name`; `None` when neither of its keys hashes to it.
+    /// Returns whichever of the key and the origin hashes to the file name `name`, or `None` if neither does.
     pub fn key_at(&self, name: Digest) -> Option<&Key> {
         let hashes = |key: &Key| Digest::of(&self.tenant, key.as_bytes(), self.kind) == name;
         if hashes(&self.key) { Some(&self.key) } else { self.origin.as_ref().filter(|k| hashes(k)) }

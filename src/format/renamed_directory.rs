@@ -1,21 +1,21 @@
 //! The attribute that commits a directory rename. It stays on the epoch directory until the records have their new names.
 //!
-//! A rename is a sequence of *moves*, each of which takes records to keys that no record has. So the key in a record
-//! always tells which moves are still ahead of it.
+//! A rename is a sequence of *moves*, each of which gives records new keys that no other record has. So after a crash, a
+//! record's key tells which moves it still needs.
 
 use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, Key, RecordKind};
 
-/// On the epoch directory.
+/// The name of the extended attribute, which is set on the tenant's epoch directory.
 pub const XATTR: &str = "user.fencefs.renamed";
-/// Most bytes of it.
+/// The attribute's maximum size.
 pub const MAX_BYTES: usize = EPOCH_TAG.len() + 8 + 6 + 2 * crate::key::MAX_KEY_BYTES;
-/// Precedes the epoch in which the rename was made.
+/// In the attribute, these bytes precede the epoch in which the rename was made.
 const EPOCH_TAG: &[u8] = &[0, 0, 3];
-/// Where one of two exchanged directories waits for the other. No path names it, and it makes no key longer.
+/// The temporary key of one of two directories that are exchanged. No path can name it, and it makes no key longer.
 const PARKING: &[u8] = b"\0";
 
-/// What stood at the new name of a directory.
+/// What the new name of a renamed directory referred to before the rename.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// Nothing, or an empty directory.
@@ -26,32 +26,32 @@ pub enum Target {
     ExchangedValue,
 }
 
-/// What the attribute says.
+/// The decoded attribute: a directory rename that is committed, and how far its moves have come.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectoryRename {
     /// The old key of the directory.
     pub from: Key,
-    /// Its new key.
+    /// The new key of the directory.
     pub to: Key,
-    /// What stood there.
+    /// What the new key referred to before the rename.
     pub target: Target,
     /// How many moves are complete.
     pub moves_done: u8,
 }
 
-/// A directory with everything below it, or a single value, goes to a free key.
+/// One step of a rename: a directory with everything below it, or a single value, goes to an unused key.
 #[derive(Debug, Clone)]
 pub struct Move {
-    /// The key before.
+    /// The key before the move.
     pub from: Key,
-    /// The key after.
+    /// The key after the move.
     pub to: Key,
-    /// Whether it is a directory.
+    /// Whether a directory is moved, rather than a single value.
     pub is_directory: bool,
 }
 
 impl Move {
-    /// The key of a record after the move; `None` where the move does not take it.
+    /// A record's key after the move, or `None` if the move does not affect the record.
     pub fn apply(&self, key: &Key, kind: RecordKind) -> Option<Key> {
         self.map(key, kind, (&self.from, &self.to))
     }
@@ -98,7 +98,7 @@ impl DirectoryRename {
         [head, &(from.len() as u16).to_le_bytes(), from, to].concat()
     }
 
-    /// Packs the attribute for the directory of `epoch`. After the first epoch, a tag and the epoch (u64) come first.
+    /// Like `encode`, but for every epoch except 0 the result begins with `EPOCH_TAG` and the epoch (u64).
     pub(crate) fn encode_with_epoch(&self, epoch: Epoch) -> Vec<u8> {
         match epoch {
             Epoch(0) => self.encode(),

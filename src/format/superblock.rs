@@ -6,35 +6,35 @@ use uuid::Uuid;
 use super::layout::Shards;
 use crate::error::{Error, Kind, Result};
 
-/// The format of a new store. The ones before it are read, and written as they are.
+/// The format version of a new store. A store of an older format is still read and written in its own format.
 pub const FORMAT: u32 = 2;
 
-/// What the format file says.
+/// The content of the format file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superblock {
     /// Format version of everything below the root.
     pub format: u32,
-    /// Identity of this store, for good.
+    /// The UUID that the store got when it was created.
     pub storage_id: Uuid,
 }
 
 impl Superblock {
-    /// A new store's.
+    /// The superblock of a new store, with a random ID.
     pub fn new() -> Self {
         Superblock { format: FORMAT, storage_id: Uuid::new_v4() }
     }
 
-    /// Where its records stand.
+    /// How this format spreads records over shard directories.
     pub fn shards(&self) -> Shards {
         if self.format == 1 { Shards::MANY } else { Shards::FEW }
     }
 
-    /// Whether a record can say that it was synced.
+    /// Whether this format lets a record's attribute have the flag `synced`.
     pub fn notes_syncs(&self) -> bool {
         self.format > 1
     }
 
-    /// The file's text.
+    /// Encodes the text of the format file.
     pub fn encode(&self) -> String {
         let mut text = serde_json::to_string_pretty(self).expect("two plain fields serialise");
         text.push('\n');

@@ -1,7 +1,7 @@
-//! Lets the event loop spin for a client's next request, where the machine's processors are not kept awake (`cpu_latency.rs`).
+//! Lets the event loop spin for a client's next request, if the processors are not kept awake (`cpu_latency.rs`).
 //!
-//! Each request would pay for waking the loop's processor. The requests of one put follow each other within microseconds, so the loop
-//! polls that long before it sleeps.
+//! Otherwise each request would wait for the loop's processor to wake. The requests of one put follow each other within
+//! microseconds, so the loop polls that long before it sleeps.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Time for a client to wake and ask again.
+/// How long the loop spins, which is enough for a client to wake and send its next request.
 const WINDOW: Duration = Duration::from_micros(50);
-/// A spin in vain adds so much to the debt, and one that meets a request takes so much off: about three in four must meet one.
+/// A failed spin adds `MISS` to the debt, and a successful one takes off `HIT`. So three in four must find a request.
 const MISS: u32 = 32;
 const HIT: u32 = 12;
-/// From this debt on, each spin that is left out takes one off. So a slow client, or one that waits for this very processor, costs one
-/// window in [`MISS`] requests.
+/// At this debt, spins are skipped, and each skipped spin takes one off. So a slow client, or one that waits for the loop's
+/// own processor, costs only one spin in [`MISS`] requests.
 const MOST_DEBT: u32 = 128;
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl BusyPoll {
             return self.debt.store(debt - 1, Ordering::Relaxed);
         }
         if has_come() {
-            // It says nothing about whether spinning pays.
+            // A request that was already queued does not show whether spinning pays, so the debt stays.
             return;
         }
         let end = Instant::now() + WINDOW;

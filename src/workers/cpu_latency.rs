@@ -1,10 +1,10 @@
 //! Keeps a small machine's processors from sleeping while requests come.
 //!
-//! A client and the loop that answers it take turns, so on two processors each wakes the other with every request, and a
-//! processor that sleeps takes longer to wake than most requests take to answer: in a virtual machine ten times as long.
-//! Linux lets a program say how long a wake may take, for as long as it holds a file open. Here it is held while requests
-//! come in quick succession, and all idle processors spin meanwhile. On a large machine that would cost the others their highest
-//! frequencies, so there only the event loop spins (`busy_poll.rs`).
+//! A client and the event loop take turns, so on two processors each wakes the other at every request. A sleeping processor
+//! takes longer to wake than most requests take to answer, in a virtual machine ten times as long. Linux lets a program
+//! limit that latency while it keeps `/dev/cpu_dma_latency` open. The daemon does so while requests come quickly, and all
+//! idle processors spin meanwhile. On a large machine that would cost the busy processors their highest frequencies, so
+//! there only the event loop spins (`busy_poll.rs`).
 //!
 //! # Processor sleep and priority (docs/reference/cli.md)
 //!
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use super::timer::Timer;
 use crate::os;
 
-/// So many requests in [`QUICK`] are quick succession.
+/// Processors are kept awake once this many requests come within [`QUICK`].
 const BURST: u64 = 16;
 const QUICK: Duration = Duration::from_millis(20);
 
@@ -38,7 +38,7 @@ const QUICK: Duration = Duration::from_millis(20);
 pub(crate) enum KeepAwake {
     All,
     EventLoop,
-    /// A command also reads a newer daemon's unknown word as this.
+    /// No processor is kept awake. A command also reads a newer daemon's unknown word as this.
     #[serde(other)]
     None,
 }
@@ -61,10 +61,10 @@ impl KeepAwake {
 /// Counts requests, and keeps processors awake while they come quickly.
 pub(super) struct Awake {
     born: Instant,
-    /// When the last full burst ended, in microseconds since then.
+    /// When the last group of [`BURST`] requests was complete, in microseconds since this value was created.
     burst_ended: AtomicU64,
     served: AtomicU64,
-    /// Processors are not kept awake now, and may be.
+    /// True if keeping the processors awake is allowed, and is not in force now.
     may_begin: AtomicBool,
 }
 
@@ -74,7 +74,7 @@ impl Awake {
         Awake { born: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
     }
 
-    /// Counts a request; whether to call [`Awake::keep`] now.
+    /// Counts a request. Returns whether the caller must now call [`Awake::keep`].
     pub(super) fn count(&self) -> bool {
         let served = self.served.fetch_add(1, Ordering::Relaxed) + 1;
         served.is_multiple_of(BURST)
@@ -83,7 +83,7 @@ impl Awake {
             && self.may_begin.swap(false, Ordering::Relaxed)
     }
 
-    /// Keeps processors awake until requests slow down. If that is refused it is not tried again.
+    /// Keeps processors awake until requests slow down. If the kernel refuses, this is never tried again.
     pub(super) fn keep(self: &Arc<Self>, timer: &Timer) {
         let awake = Arc::clone(self);
         let mut hold = None;
@@ -107,12 +107,11 @@ impl Awake {
         });
     }
 
-    /// How many requests have come.
     pub(super) fn served_until_now(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// Whether a burst that ends now was a quick one.
+    /// Notes that a group of [`BURST`] requests is complete at `now`, and returns whether it took less than [`QUICK`].
     fn is_quick(&self, now: Duration) -> bool {
         let now = now.as_micros() as u64;
         let before = self.burst_ended.swap(now, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Threads beside an event loop, and requests that wait. Nothing here knows FUSE or the store.
+//! The thread pools, the timer and the queues of waiting requests. Nothing here depends on FUSE or the store.
 //!
 //! # The daemon's threads
 //!
@@ -76,6 +76,7 @@
 //! - `fencefs-walk`: For a removal, these threads check and delete the tenant's records, and yield to clients
 //!   meanwhile. At a start or stop, up to 8 of them scan the records, or decode or encode the checkpoint.
 //! - `fencefs-trash`: Empties the trash after a logical removal or a start.
+//! - `fencefs-deleted`: Drops the ledger's rows of deleted tenants.
 //! - `fencefs-order`: Saves the eviction order.
 //! - `fencefs-open`: Saves the list of files that stay open. It also finds out which files of an earlier
 //!   daemon, and which deleted lent records, have been closed, and stops counting them.
@@ -116,9 +117,9 @@ use shares::Depth;
 use standby::{Checks, Standby};
 use timer::Timer;
 
-/// Most threads for requests whose fence has opened: they come in thousands.
+/// The most threads that rerun requests after a removal has opened their fence. Thousands may wake at once.
 const FENCE_THREADS: usize = 2;
-/// A few times what a change takes that finds everything in memory.
+/// A change that takes longer than this has probably waited for the disk. It is a few times the time of a cached change.
 pub(crate) const BRIEF_CHANGE: Duration = Duration::from_micros(250);
 
 /// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
@@ -130,20 +131,20 @@ pub(crate) struct Workers {
     waiters: Pool,
     fences: Parked,
     pace: Arc<Pace>,
-    /// Has one more reference for each slow change under way.
+    /// Its reference count, less one, is the number of slow changes under way.
     slow_changes: Arc<()>,
     awake: Arc<Awake>,
     keep_awake: KeepAwake,
     busy_poll: BusyPoll,
     standby: Arc<Standby>,
-    /// Weak: whoever holds the device open keeps the connection alive.
+    /// The FUSE device. The reference is weak, because an open descriptor keeps the connection alive.
     device: OnceLock<Weak<OwnedFd>>,
 }
 
 tables!(Workers { timer, pool, waiters, fences, standby });
 
 impl Workers {
-    /// `least_loops` never stand by.
+    /// Starts the timer and the first worker. At least `least_loops` event loops always stay active.
     pub(crate) fn start(keep_awake: bool, least_loops: usize) -> Result<Workers> {
         let timer = Timer::start()?;
         let depth = Depth::of_host();
@@ -183,27 +184,27 @@ impl Workers {
         &self.write_budget
     }
 
-    /// Whether so many changes run that a second thread and buffer for each writer would exceed the depth.
+    /// Whether so many changes are running that giving each writer a second thread and buffer would exceed the [`Depth`].
     pub(crate) fn is_busy_changing(&self) -> bool {
         self.pool.running(Work::Change) > self.depth.buffers / 2
     }
 
-    /// Runs a job that waits for another request, apart from the threads which that request may need.
+    /// Runs a job that waits for another request. It uses a separate pool, to leave that request the threads it needs.
     pub(crate) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
         self.waiters.run_for(Context::current().tenant(), Work::Change, request::carry(job));
     }
 
-    /// Requests that wait for a fence to open.
+    /// The queue of the requests that wait for a removal to open their tenant's fence.
     pub(crate) fn fences(&self) -> &Parked {
         &self.fences
     }
 
-    /// Whether changes had to wait for the disk lately.
+    /// The record of whether recent changes had to wait for the disk.
     pub(crate) fn pace(&self) -> &Pace {
         &self.pace
     }
 
-    /// Whether the event loop may run a change itself: the last ones did not wait, and no slow one holds a lock that it may need.
+    /// Whether the event loop may run a change itself: recent ones were quick, and no slow one can be holding a lock.
     pub(crate) fn is_quick(&self) -> bool {
         self.pace.is_quick() && Arc::strong_count(&self.slow_changes) == 1
     }
@@ -217,7 +218,7 @@ impl Workers {
         &self.timer
     }
 
-    /// Counts a request that a client waits for. An event loop's first one raises its priority.
+    /// Counts a request that a client waits for. At an event loop's first request, this also raises the loop's priority.
     pub(crate) fn count_request(&self) {
         priority::raise_event_loop();
         if self.awake.count() {
@@ -232,12 +233,12 @@ impl Workers {
         }
     }
 
-    /// Called by an event loop after its request. Returns when the loop should read the next one, which `may_follow` at once.
+    /// Called by an event loop after a request. Returns when it should read the next one. `may_follow`: one is likely soon.
     pub(crate) fn end_request(&self, may_follow: bool) {
         if self.standby.end_request() {
             return self.standby.stand_by(|| self.start_checks());
         }
-        // Of several loops, the kernel would wake one that sleeps.
+        // Spin only as the sole active loop. With several, the kernel would give the next request to one that sleeps.
         if may_follow
             && self.keep_awake == KeepAwake::EventLoop
             && self.standby.is_alone()
@@ -253,7 +254,7 @@ impl Workers {
         let pace = Arc::clone(&self.pace);
         let device = self.device.get().cloned().unwrap_or_default();
         self.timer.repeat(move || {
-            // After a stall the pool takes the changes, or the next one would hold the loop that is called.
+            // After a stall, changes go to the pool for a while. Otherwise the next change would block the woken loop too.
             checks.run(
                 || device.upgrade().is_some_and(|device| has_unread_request(&device)),
                 || pace.note_wait(),
@@ -261,7 +262,7 @@ impl Workers {
         });
     }
 
-    /// Names the connection that the event loops read.
+    /// Sets the FUSE device from which the event loops read.
     pub(crate) fn connect(&self, device: &Arc<OwnedFd>) {
         self.device.get_or_init(|| Arc::downgrade(device));
     }
@@ -270,22 +271,21 @@ impl Workers {
         &self.standby
     }
 
-    /// What keeps processors from sleeping between requests.
     pub(crate) fn keep_awake(&self) -> KeepAwake {
         self.keep_awake
     }
 
-    /// How many requests were counted.
+    /// The number of calls of [`Workers::count_request`] so far.
     pub(crate) fn requests(&self) -> u64 {
         self.awake.served_until_now()
     }
 
-    /// Waits for the jobs that [`Workers::run`] was given until now, at most `wait`.
+    /// Waits at most `wait` for the jobs that were given to the main pool until now.
     pub(crate) fn settle_pool(&self, wait: Duration) {
         self.pool.settle(wait);
     }
 
-    /// The same of all jobs, and of those that a waiting job hands on.
+    /// Like [`Workers::settle_pool`], but first waits for the jobs of [`Workers::run_waiting`], which may add more.
     pub(crate) fn settle(&self, wait: Duration) {
         self.waiters.settle(wait);
         self.pool.settle(wait);

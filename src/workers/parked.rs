@@ -1,8 +1,8 @@
 //! Requests that wait without holding a thread: for a fence to open, or for a line on a control file.
 //!
-//! A parked job is run again when something has changed, and a last time at its deadline. It is evaluated afresh each
-//! time: what it meant may be gone by then. Jobs run on threads of their own, so that thousands of them that wake up
-//! together stand in nobody's way.
+//! A parked job is run again whenever something has changed, and a last time at its deadline. Each run starts afresh,
+//! because the file that it concerns may be gone by then. The jobs have a pool of their own, so that thousands of them can
+//! wake together without delaying other requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use super::pool::Pool;
 use super::request::Context;
 use super::timer::{Alarm, Timer};
 
-/// Something to be tried until it says that it is done; with `true` for the last time, and then it must be.
+/// A job that returns whether it is done. Its argument is `true` at the last attempt, in which it must finish.
 pub(crate) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
 
 #[derive(Default)]
 struct WaitState {
-    /// By deadline and order of arrival.
+    /// The parked jobs, by deadline and then by order of arrival.
     waiting: BTreeMap<(Instant, u64), Waited>,
     arrivals: u64,
-    /// Something has changed since the jobs were run last.
+    /// Whether something has changed since the jobs last ran, so that all of them must run again.
     changed: bool,
-    /// When the timer looks at the jobs next.
+    /// The timer's next wake-up for this queue.
     alarm: Option<Alarm>,
     ended: bool,
-    /// What waits is not to be answered, not even by the error that dropping it is.
+    /// Whether parked jobs are leaked instead of dropped, because dropping a job answers its request with an error.
     abandoned: bool,
 }
 
@@ -43,7 +43,7 @@ struct WaitQueue {
 
 tables!(WaitQueue { state, pool } except { timer });
 
-/// Jobs that wait.
+/// A queue of parked jobs.
 pub(crate) struct Parked(Arc<WaitQueue>);
 
 tables!(Parked { 0 });
@@ -59,13 +59,13 @@ impl Parked {
         }))
     }
 
-    /// How much has changed so far: read before an attempt, and given to [`Parked::park`] when it failed, so that no
-    /// change in between is missed.
+    /// The number of changes so far. Read it before an attempt, and pass it to [`Parked::park`] if the attempt fails, so
+    /// that no change in between is missed.
     pub(crate) fn changes(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
 
-    /// Something has changed: whoever waits tries again.
+    /// Reports that something has changed, so that all parked jobs run again.
     pub(crate) fn change(&self) {
         self.0.changes.fetch_add(1, Ordering::AcqRel);
         let mut state = self.0.state.lock();
@@ -73,7 +73,7 @@ impl Parked {
         self.0.set_alarm(&mut state);
     }
 
-    /// Has a job wait that was tried when `seen` had changed.
+    /// Parks a job whose attempt has failed. `seen` is the result of [`Parked::changes`] from before that attempt.
     pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
         let context = Context::current();
         let timed = move |is_last| {
@@ -83,7 +83,7 @@ impl Parked {
         self.0.park(seen, deadline, Box::new(timed));
     }
 
-    /// Has no job tried any more, and answers none: somebody else is asked. Waits for those that run, at most `wait`.
+    /// Leaves all parked requests unanswered, for the next daemon to serve. Waits at most `wait` for the running jobs.
     pub(crate) fn abandon(&self, wait: Duration) {
         let mut state = self.0.state.lock();
         (state.ended, state.abandoned) = (true, true);
@@ -92,7 +92,7 @@ impl Parked {
         self.0.pool.settle(wait);
     }
 
-    /// Drops every job, and whatever it holds: nobody waits for its answer any more.
+    /// Drops all parked jobs and any that come later, because nobody waits for their answers any more.
     pub(crate) fn end(&self) {
         let mut state = self.0.state.lock();
         state.ended = true;
@@ -124,7 +124,7 @@ impl WaitQueue {
         self.set_alarm(&mut state);
     }
 
-    /// Has the timer look at once after a change, else at the first deadline.
+    /// Sets the timer to wake the queue at once after a change, and otherwise at the first deadline.
     fn set_alarm(self: &Arc<Self>, state: &mut WaitState) {
         let Some(((deadline, _), _)) = state.waiting.first_key_value() else { return };
         let due = if state.changed { Instant::now() } else { *deadline };
@@ -171,7 +171,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// A job that tells each attempt, and is done when told so.
+    /// A job that reports each attempt to `tell`, and is done once `is_done` returns true or at its last attempt.
     fn job(tell: mpsc::Sender<bool>, is_done: impl Fn() -> bool + Send + 'static) -> Waited {
         Box::new(move |last| {
             let done = last || is_done();
@@ -204,7 +204,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel();
         let seen = parked.changes();
         parked.change();
-        // Also when the thread has dealt with that change long ago.
+        // The change must count even if the queue has finished handling it long before the job is parked.
         std::thread::sleep(Duration::from_millis(20));
         parked.park(seen, Instant::now() + LONG, job(sender, || true));
         assert!(!receiver.recv_timeout(LONG).unwrap());

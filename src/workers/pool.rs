@@ -1,4 +1,4 @@
-//! The threads beside the event loop: pools for operations that may take long.
+//! Thread pools for the operations that may take too long for the event loop.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,10 +14,9 @@ use crate::sync::spawn;
 /// How long a thread waits for another job before it ends.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Something to run on the pool.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
-/// The kinds of job. Each has its own places in a pool, so none queues behind another.
+/// The kinds of job. A pool limits the running jobs (*places*) of each kind separately, so no kind queues behind another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
     /// A look-up, a listing, an open for reading or a short buffered read.
@@ -33,10 +32,10 @@ pub(crate) enum Work {
     Change,
 }
 
-/// Threads that begin each tenant's jobs of one kind in order of arrival: as many as were needed at once lately.
+/// A pool that starts a tenant's jobs of one kind in order of arrival. Threads start on demand, and end when idle.
 pub(crate) struct Pool {
     name: String,
-    /// One thread stays at rest.
+    /// Whether one thread stays even while the pool is idle.
     has_resident: bool,
     linger: Duration,
     shared: Arc<Shared>,
@@ -53,12 +52,12 @@ tables!(Shared { state });
 
 #[derive(Default)]
 struct State {
-    /// The jobs that have a place, and wait for a thread.
+    /// The jobs that their tenant's share has admitted, and that wait for a thread.
     waiting: VecDeque<Given>,
-    /// The places for each kind of [`Work`].
+    /// The tenants' shares of the running jobs, for each kind of [`Work`].
     shares: Vec<Shares<Given>>,
     arrivals: u64,
-    /// Those that wait or run, with what they have given away.
+    /// For each unfinished job's number, the count of its unfinished parts: itself, and the jobs that it submitted.
     unfinished: BTreeMap<u64, usize>,
     threads: usize,
     /// The idle threads. The last one gets the next job, so that the others can end.
@@ -76,7 +75,7 @@ struct Given {
 }
 
 thread_local! {
-    /// What this thread is at: which pool's job, and its number.
+    /// The pool and the number of the job that this thread is running.
     static AT: Cell<Option<(*const Shared, u64)>> = const { Cell::new(None) };
 }
 
@@ -98,13 +97,13 @@ impl Pool {
         Pool { name: name.to_owned(), has_resident: false, linger: LINGER, shared: Arc::new(shared) }
     }
 
-    /// Gives one kind of job another depth than `most`.
+    /// Lets a tenant run `depth` jobs of one kind at once, instead of the pool's general limit.
     pub(super) fn with_depth(self, work: Work, depth: usize) -> Pool {
         self.shared.state.lock().shares[work as usize] = Shares::new(depth);
         self
     }
 
-    /// Starts a thread that is counted already.
+    /// Starts a thread that the caller has already counted in `threads`.
     fn spawn(&self, number: usize, linger: Duration) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         spawn(&format!("{}-{number}", self.name), move || shared.work(linger))
@@ -117,7 +116,7 @@ impl Pool {
     /// Runs a job within its tenant's share of the threads.
     pub(crate) fn run_for(&self, tenant: Option<u32>, work: Work, job: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
-        // What a job of this pool gives away is a part of it.
+        // A job that a job of this pool submits gets the same number, so that `settle` waits for both.
         let above = AT.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
         let number = above.unwrap_or_else(|| {
             state.arrivals += 1;
@@ -146,7 +145,6 @@ impl Pool {
         }
     }
 
-    /// How many jobs of a kind run.
     pub(super) fn running(&self, work: Work) -> usize {
         self.shared.state.lock().shares[work as usize].taken()
     }
@@ -155,7 +153,7 @@ impl Pool {
         self.shared.state.lock().unfinished.is_empty()
     }
 
-    /// Waits until every job of before is done, at most `wait`.
+    /// Waits at most `wait` until all jobs that were submitted before this call are done.
     pub(crate) fn settle(&self, wait: Duration) {
         let mut state = self.shared.state.lock();
         let last = state.arrivals;

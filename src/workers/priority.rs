@@ -1,14 +1,13 @@
-//! Lets an event loop run ahead of the programs that it serves.
+//! Gives an event loop a higher scheduling priority than the programs that it serves.
 //!
-//! Each client waits for the loop, so a loop that queues for a processor behind a busy engine delays them all. It runs only for
-//! requests, and polls at most 50 us after one (`busy_poll.rs`). Threads that it starts have the default priority.
+//! All clients wait for the loop, so a loop that queues for a processor behind a busy engine delays them all. The loop runs
+//! only for requests, and polls at most 50 us after one (`busy_poll.rs`). Threads that it starts have the default priority.
 
 use std::cell::Cell;
 
 use crate::at_once::EVENT_LOOPS;
 use crate::os::process;
 
-/// As in nice(1).
 const EVENT_LOOP_NICE: i32 = -15;
 
 thread_local! {
@@ -33,7 +32,7 @@ mod tests {
         rustix::process::getpriority_process(Some(rustix::thread::gettid())).unwrap()
     }
 
-    /// The priority of a thread that began at `start`, and of one that it starts; `None` without the privilege.
+    /// The nice values of a thread that began at `start` and was raised, and of its child. `None` without CAP_SYS_NICE.
     fn raised(name: &str, start: i32) -> Option<(i32, i32)> {
         let run = move || {
             let set = |nice| rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice);

@@ -1,14 +1,13 @@
-//! What the daemon's own threads are at, as the kernel tells it in proc(5). Where that cannot be seen, all is believed to be well.
+//! Reads from proc(5) what the daemon's own threads are doing. A thread that cannot be inspected counts as idle.
 
 use std::fs::{read_dir, read_to_string};
 use std::path::PathBuf;
 
 use crate::at_once::EVENT_LOOPS;
 
-/// A thread.
+/// A thread of this process, as the path of its directory in /proc.
 pub(crate) struct Thread(PathBuf);
 
-/// What a thread is doing.
 #[derive(PartialEq)]
 enum Activity {
     Running,
@@ -31,7 +30,6 @@ impl Thread {
         })
     }
 
-    /// Its thread id.
     pub(super) fn id(&self) -> Option<u32> {
         self.0.file_name()?.to_str()?.parse().ok()
     }
@@ -41,12 +39,12 @@ impl Thread {
         read_to_string(self.0.join("comm")).is_ok_and(|name| name.starts_with(EVENT_LOOPS))
     }
 
-    /// Whether it is an event loop that does not wait for the next request.
+    /// Whether the thread is an event loop that is not waiting in read(2) for the next request.
     pub(crate) fn may_have_request(&self) -> bool {
         self.activity().is_some_and(|activity| activity != Activity::AwaitingRequest) && self.is_event_loop()
     }
 
-    /// Whether it waits for something else than a request, and not only for a processor.
+    /// Whether the thread sleeps for another reason than the next request. Waiting for a processor does not count.
     pub(crate) fn is_held_up(&self) -> bool {
         self.activity() == Some(Activity::Waiting)
     }

@@ -1,11 +1,11 @@
-//! Follows a request across threads. It is dropped when the last job that may answer it has ended.
+//! Follows a FUSE request across threads. The request is dropped when the last job that may answer it has ended.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 /// A request that is not answered yet.
 pub(crate) trait Request: Send + Sync {
-    /// The tenant whose share of the threads its jobs use.
+    /// The tenant whose share of the threads this request's jobs use.
     fn tenant(&self) -> Option<u32>;
 }
 
@@ -44,7 +44,7 @@ impl Drop for Entered {
     }
 }
 
-/// Makes a job a part of the current request.
+/// Wraps a job so that it runs with the caller's current request, on whichever thread.
 pub(crate) fn carry(job: impl FnOnce() + Send + 'static) -> impl FnOnce() + Send + 'static {
     let context = Context::current();
     move || {

@@ -1,19 +1,19 @@
 //! Shares threads and buffers among tenants.
 //!
-//! A tenant that is alone gets the whole *depth*, which keeps the drive busy. A thread that waits for the disk
-//! cannot be taken back, so there are as many places again for the tenants that come later. A tenant gets
-//! another place while it has fewer than are free. Busy tenants thus end with equal shares, and leave one free.
+//! A running job takes a *place*. A tenant that is alone gets the *depth*, enough places to keep the drive busy. A thread
+//! that waits for the disk cannot be taken back, so twice that many places exist, for tenants that come later. A tenant
+//! gets another place while it has fewer than are free. Busy tenants thus end with equal shares, and leave one share free.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// The daemon's memory for each buffer of its depth.
+/// The depth allows one transfer buffer for each so many bytes of the daemon's memory limit.
 const MEMORY_FOR_A_BUFFER: u64 = 64 << 20;
 
-/// How much one tenant may have under way on this host.
+/// How many threads and buffers one tenant may use at once on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Depth {
     pub(crate) threads: usize,
-    /// Transfers of up to 1 MiB that the daemon copies.
+    /// The number of transfers, of up to 1 MiB each, that the daemon copies at once.
     pub(crate) buffers: usize,
     /// The memory for the copies of writes that are under way, of all tenants together.
     pub(crate) write_bytes: usize,
@@ -75,7 +75,7 @@ impl<Job> Shares<Job> {
         Some(job)
     }
 
-    /// Frees a tenant's place. Returns the job that gets it, which is the oldest of the tenant with the fewest.
+    /// Frees a tenant's place. Returns the job that gets it: the oldest held job of the tenant with the fewest places.
     pub(super) fn leave(&mut self, tenant: Option<u32>) -> Option<Job> {
         let share = self.tenants.get_mut(&tenant)?;
         share.taken -= 1;

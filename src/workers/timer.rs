@@ -1,4 +1,4 @@
-//! One thread for everything in the mount that waits for a time. Its tasks are short and never wait for the disk.
+//! One thread that runs all timed tasks of the mount. Tasks must be short, and must never wait for the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::error::Result;
 use crate::sync::spawn;
 
-/// Returns the pause until its next run, or `None` when it is done.
+/// A task returns the pause until its next run, or `None` when it is done.
 type Task = Box<dyn FnMut() -> Option<Duration> + Send>;
 
-/// A task's place in the timer: by time, then by order of arrival.
+/// Identifies a scheduled task, and orders tasks by their time and then by their arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Alarm(Instant, u64);
 
@@ -22,7 +22,7 @@ impl Alarm {
     }
 }
 
-/// The thread ends when this is dropped.
+/// The handle of the timer's thread, which ends when this is dropped.
 pub(crate) struct Timer(Arc<(Mutex<Schedule>, Condvar)>);
 
 tables!(Timer { 0 });
@@ -53,7 +53,6 @@ impl Timer {
         Ok(Arc::new(timer))
     }
 
-    /// Runs a job at `due`.
     pub(crate) fn once(&self, due: Instant, job: impl FnOnce() + Send + 'static) -> Alarm {
         let mut job = Some(job);
         self.add(
@@ -104,7 +103,7 @@ fn run(schedule: &Mutex<Schedule>, changed: &Condvar) {
             continue;
         }
         let mut task = first.remove();
-        // A task that is done is dropped without the lock too: it may own the timer.
+        // A finished task is also dropped without the lock, because it may own the timer, whose drop takes that lock.
         if let Some((pause, task)) = MutexGuard::unlocked(&mut schedule, move || Some((task()?, task))) {
             schedule.add(Instant::now() + pause, task);
         }

@@ -1,4 +1,4 @@
-//! (tests) The part of the protocol that decides who a store is: copies, restarts, moves and partitions.
+//! (tests) A model of the rules that give each store its own identity, despite copies, restarts, moves and partitions.
 //!
 //! A removal is reduced to three steps of one scope: hide, apply, acknowledge. The second host gets a snapshot of
 //! the first one's disk at any moment, and so stands for a copy, a rollback and a moved drive alike. A daemon that
@@ -18,17 +18,17 @@ enum Mistake {
     IgnoresSession,
     /// A daemon whose identity was taken only notes the error.
     ServesOnWhenDisplaced,
-    /// A store believes the acknowledgements that were made under its identity.
+    /// A starting store trusts the acknowledgements under its identity, although a copy may have made them.
     TrustsWatermark,
-    /// A new identity owes no earlier removal, like an empty store.
+    /// A store with a new identity is treated as empty, so it skips all earlier removals.
     JoinsAsEmpty,
-    /// Every session counts as a running daemon.
+    /// Every session in the ledger counts as a running daemon, even that of a crashed one.
     TrustsSession,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Disk {
-    /// An index into the members.
+    /// The store's identity, as an index into `Fleet::members`.
     identity: usize,
     token: u8,
     applied: u8,
@@ -54,7 +54,7 @@ struct Host {
 struct Member {
     token: u8,
     watermark: u8,
-    /// The host whose lease has not ended.
+    /// The host that holds this member's session in etcd, until its lease ends.
     session: Option<usize>,
 }
 
@@ -84,7 +84,7 @@ enum Action {
 }
 
 impl Fleet {
-    /// The member of a host's store, unless another store has registered under its identity since.
+    /// The ledger's entry for a host's store. `None` if another store has registered under that identity since.
     fn member_of(&mut self, host: usize) -> Option<&mut Member> {
         let disk = self.hosts[host].disk;
         Some(&mut self.members[disk.identity]).filter(|member| member.token == disk.token)
@@ -97,7 +97,7 @@ impl Fleet {
     }
 }
 
-/// The protocol with these mistakes.
+/// The model of the protocol, with the listed mistakes planted.
 struct Copies(&'static [Mistake]);
 
 impl Copies {
@@ -105,7 +105,7 @@ impl Copies {
         self.0.contains(&mistake)
     }
 
-    /// `None` if the store is refused.
+    /// Starts a host's daemon. Returns `None` if the ledger refuses the store, or if no start is left.
     fn start(&self, fleet: &mut Fleet, host: usize) -> Option<()> {
         fleet.starts_left = fleet.starts_left.checked_sub(1)?;
         fleet.have_run_together |= fleet.hosts.iter().any(|other| other.daemon != Daemon::Down);
@@ -236,7 +236,7 @@ fn copies_hold() {
     println!("{} states", checker.unique_state_count());
 }
 
-/// Up to 0.5.0, a snapshot of a running host acknowledged in its name.
+/// Up to 0.5.0, a snapshot of a running host's store could acknowledge removals in the name of the original.
 #[test]
 fn the_token_alone_lets_a_copy_acknowledge_for_its_original() {
     let token_alone =

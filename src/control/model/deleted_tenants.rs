@@ -1,4 +1,4 @@
-//! (tests) How the rows of a deleted tenant go, and why nothing needs them (`ledger/baseline.rs` has the rules).
+//! (tests) A model that shows that a deleted tenant's rows can be dropped safely (`ledger/baseline.rs` has the rules).
 //!
 //! One name is made, cleared and deleted on two hosts. The removal of one other tenant moves the baseline as well.
 //! The first host may return to a snapshot of its disk, which stands for a copy too. A store without a fleet is a
@@ -17,25 +17,25 @@ const OPENS: &str = "the ledger on a disk knows the epoch directory of its tenan
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mistake {
-    /// A floor is dropped, and the baseline stays.
+    /// A tenant's floor (its highest requested generation) is dropped without raising the baseline.
     NoBaseline,
-    /// The baseline rises under a tenant that exists.
+    /// An existing tenant gets no baseline of its own, so its epoch rises with the fleet's baseline.
     NoOwnBaseline,
-    /// A tenant's own baseline outlives its floor.
+    /// A tenant's own baseline is kept when its floor is dropped.
     OwnBaselineStays,
     /// The floor of a request that is not complete is dropped.
     DropsOpenRequest,
-    /// A host drops the marker of a tenant that it has.
+    /// A host drops the marker of a tenant that still exists there.
     MarkerOfLiving,
     /// A host drops a marker that its baseline has not reached.
     MarkerBeforeBaseline,
-    /// A snapshot takes the absence of a floor for the absence of a removal.
+    /// A store that was restored from a snapshot concludes from a missing floor that it has missed no removal.
     SnapshotTrustsLedger,
     /// A host clears each tenant whose baseline is above its marker.
     EveryDiskIsASnapshot,
-    /// A snapshot forgets the request that it had noted.
+    /// A store that was restored from a snapshot forgets the request that it had noted.
     ForgetsAsked,
-    /// A host of an older release does not stop the dropping.
+    /// Rows are dropped although a host runs an older release, which knows no baseline.
     IgnoresOlderHost,
 }
 
@@ -49,7 +49,7 @@ struct Disk {
     asked: u8,
     /// The highest generation that this disk has noted.
     known: u8,
-    /// The baseline of the name.
+    /// The baseline that this disk has for the tenant's name.
     baseline: u8,
 }
 
@@ -66,10 +66,10 @@ impl Disk {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Host {
     disk: Disk,
-    /// What the ledger has of this host.
+    /// The generation that this host has acknowledged in the ledger.
     ack: u8,
     has_published: bool,
-    /// (judging) The highest epoch that it has shown.
+    /// (only for the invariants) The highest epoch that this host has shown to programs.
     shown: u8,
 }
 
@@ -84,18 +84,18 @@ struct State {
     other_floor: Option<u8>,
     baseline: u8,
     own_baseline: Option<u8>,
-    /// A round has read the hosts' lists, and whether they had the tenant.
+    /// `Some` once a round of dropping has read the hosts' lists of tenants, with whether any list had the tenant.
     round: Option<bool>,
-    /// (judging) The latest complete removal of the tenant.
+    /// (only for the invariants) The generation of the tenant's latest complete removal.
     complete: u8,
-    /// (judging) The latest removal of the tenant that was applied on each host.
+    /// (only for the invariants) For each host, the generation of the tenant's latest removal that was applied there.
     applied: [u8; HOSTS],
     has_lost_value: bool,
     has_moved_epoch: bool,
 }
 
 impl State {
-    /// The baseline of the name in the ledger. A floor names the tenant too.
+    /// The baseline that the ledger has for the tenant's name. It is 0 while the tenant has a floor.
     fn baseline_of_name(&self) -> u8 {
         self.floor.map(|_| 0).or(self.own_baseline).unwrap_or(self.baseline)
     }
@@ -126,7 +126,7 @@ enum Action {
 #[derive(Debug, Clone, Copy)]
 struct Dropping {
     requests: u8,
-    /// How many hosts there are. The others do nothing.
+    /// How many of the `HOSTS` hosts take part. The others do nothing.
     hosts: usize,
     has_snapshots: bool,
     /// The last host runs a release that knows no baseline.
@@ -230,7 +230,7 @@ impl Dropping {
         match action {
             Action::Poll(_) => self.poll(s, n),
             Action::Apply(_) if disk.is_fenced() => {
-                // A snapshot cannot know which of its tenants were cleared.
+                // A store that was restored from a snapshot cannot know which tenants were cleared, and may clear more.
                 let is_in_doubt = n == 0 && s.has_returned;
                 let is_requested = disk.asked <= s.floor.unwrap_or(s.complete);
                 let is_due = is_requested && disk.asked > s.applied[n];

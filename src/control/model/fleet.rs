@@ -21,13 +21,13 @@ enum Mistake {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Host {
-    /// The highest generation when it joined.
+    /// The highest generation when this host joined the fleet, or `None` until it joins.
     first: Option<u8>,
     has_obstacle: bool,
     has_quarantined: bool,
     has_failed: bool,
     marker: u8,
-    /// What the ledger has of this host.
+    /// This field and the next two are what the ledger has recorded about this host.
     is_failure_noted: bool,
     are_leftovers_noted: bool,
     acked: u8,
@@ -44,7 +44,7 @@ enum Action {
     Join,
     Submit,
     Attempt,
-    /// An operator moves away the file that the ledger names.
+    /// An operator moves away the file that has made the removal fail.
     Cure,
     NoteLeftovers,
     Ack,
@@ -63,7 +63,6 @@ impl Fleet {
 }
 
 impl State {
-    /// The hosts that have acknowledged a request.
     fn acknowledgers(&self) -> impl Iterator<Item = &Host> {
         self.hosts.iter().filter(|host| host.first.is_some_and(|first| host.acked > first))
     }

@@ -1,5 +1,4 @@
-//! (tests) What must hold in every state, and what must be possible. The names are those of the table in the module's
-//! head.
+//! (tests) What must hold in every state, and what must be possible. The table at the head of `mod.rs` has the names.
 
 use stateright::Property;
 
@@ -52,7 +51,7 @@ impl Protocol {
                 let as_logical = |r: &Request| r.reported == Some(Mode::Logical);
                 s.ledger.requests.iter().all(|r| r.mode == Mode::Logical || !as_logical(r))
             }),
-            // Every end of every path, whatever went wrong on the way.
+            // Checked at the end of every path, whatever failed on the way.
             P::eventually("every request completes", |p, s| p.all_complete(s)),
             P::sometimes("every request can complete", |p, s| p.all_complete(s)),
         ];
@@ -64,8 +63,8 @@ impl Protocol {
         properties
     }
 
-    /// Whether something of the scope of a request is there below its generation: of a physical one on disk (in epoch
-    /// directories, trash or staging), of a logical one in sight.
+    /// Whether the request's scope still has a value from before its generation. For a physical removal, a value on the
+    /// disk counts (in an epoch directory, the trash or staging). For a logical one, only a visible value does.
     fn left(&self, s: &System, r: &Request) -> bool {
         (0..VALUES).filter(|&value| r.scope.has(self.owners[value])).any(|value| {
             let epoch = match r.mode {
@@ -78,7 +77,7 @@ impl Protocol {
         })
     }
 
-    /// Whether something is there that was published when the request was made.
+    /// Whether a value remains that was visible in the request's scope when the request was made.
     fn left_doomed(&self, s: &System, r: &Request) -> bool {
         (0..VALUES).filter(|&value| r.doomed[value]).any(|value| match r.mode {
             Mode::Physical => s.disk.records[value].is_some(),
@@ -86,8 +85,8 @@ impl Protocol {
         })
     }
 
-    /// Of each request that was answered: no name from before is found, and a write that begins now is not of an epoch that
-    /// the removal takes. Both hold while the fence is closed.
+    /// After a caller has its answer, no older value of the scope is visible, and a new write gets an epoch that the
+    /// removal does not clear. A closed fence ensures both, so only open tenants are checked.
     fn answers_are_boundaries(&self, s: &System) -> bool {
         let answered = s.ledger.requests.iter().filter(|r| s.callers[r.caller] == Caller::Answered);
         s.daemon.phase != Phase::Up
@@ -106,8 +105,8 @@ impl Protocol {
         (0..VALUES).all(|value| s.daemon.names[value].is_none_or(|epoch| epoch >= current(value)))
     }
 
-    /// Zero means that nothing is there; and when the tenant is ready, the number is what is there: in sight, or left
-    /// in the trash by a logical removal.
+    /// A tenant's usage is zero only if it has no record on the disk. While the tenant is open, its usage is exactly its
+    /// visible records plus those that a logical removal left in the trash.
     fn counters_are_true(&self, s: &System) -> bool {
         (0..TENANTS).all(|tenant| {
             let busy = |w: usize| s.writers[w].has_lease() && self.owners[TENANTS + w] == tenant;
@@ -125,7 +124,7 @@ impl Protocol {
         })
     }
 
-    /// What is durable is pending for each target until it acknowledges that, or something that includes it.
+    /// A recorded request stays pending for each target store, until an acknowledgement of that store covers it.
     fn requests_are_kept(&self, s: &System) -> bool {
         self.targets().all(|storage| {
             let pending = self.poll(&s.ledger, storage);
@@ -137,7 +136,7 @@ impl Protocol {
         })
     }
 
-    /// From `removal.drain` on the disk may fail at any step: an attempt that it ends leaves no name of its scope.
+    /// No visible name leads to a record in the trash. So an attempt that fails at a step on the disk exposes no value.
     fn failed_attempts_show_nothing(&self, s: &System) -> bool {
         let moved = |value: usize| {
             let dir = s.disk.records[value].and_then(|r| s.disk.dir(self.owners[value], r.dir));
@@ -146,8 +145,8 @@ impl Protocol {
         (0..VALUES).all(|value| s.daemon.names[value].is_none() || !moved(value))
     }
 
-    /// Closed from the fence step, or the start, until the ack is recorded; and from a start until then, nothing of
-    /// the scope is taken over.
+    /// A tenant stays closed from its fencing, or from a start, until the ledger has the acknowledgement. Until then, a
+    /// start also loads none of the tenant's values.
     fn ready_after_ack(&self, s: &System) -> bool {
         (0..TENANTS).filter(|_| s.daemon.phase == Phase::Up).all(|tenant| {
             let acked = s.ledger.watermarks[0].epoch_of(tenant);
@@ -166,7 +165,7 @@ impl Protocol {
             let lower = |p: &Pending| p.generation < r.generation;
             !pending.iter().any(lower) && !self.left(s, r) && !self.left_doomed(s, r)
         });
-        // A later request of a tenant is covered by nothing but an acknowledgement of its own.
+        // A tenant's later request counts as acknowledged only if the store has really sent an acknowledgement for it.
         let later = s.ledger.requests.iter().filter(|r| acknowledged(s, r));
         earlier && later.into_iter().all(|r| s.ledger.sent.covers(r.scope, r.generation))
     }
@@ -183,7 +182,7 @@ impl Protocol {
     }
 }
 
-/// Whether the storage has acknowledged a request.
+/// Whether the modelled store (number 0) has acknowledged a request.
 fn acknowledged(s: &System, r: &Request) -> bool {
     s.ledger.watermarks[0].covers(r.scope, r.generation)
 }

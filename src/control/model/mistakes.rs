@@ -1,16 +1,16 @@
-//! (tests) Errors that the protocol exists to prevent: each planted alone, in a configuration where the protocol
-//! holds without it, and caught by the invariant named with it.
+//! (tests) Mistakes that the protocol exists to prevent. Each test plants one mistake in a configuration that is correct
+//! without it, and expects the named invariant to fail.
 
 use super::invariants::*;
 use super::*;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mistake {
-    /// `ledger.poll` hands a request out once.
+    /// `ledger.poll` returns each request only once.
     DestructivePoll,
-    /// The same id again makes a new request.
+    /// Submitting the same id again makes a new request.
     RepeatIsNew,
-    /// `publish.commit` goes to the tenant's directory of now, whatever epoch its writer was told.
+    /// `publish.commit` writes into the tenant's current epoch directory, whatever epoch the writer was told.
     NoEpochCheck,
     /// `ledger.ack` before `removal.marker`.
     AckBeforeMarker,
@@ -26,19 +26,19 @@ pub(super) enum Mistake {
     NoSync,
     /// No `removal.drain`.
     NoDrain,
-    /// A failed `removal.delete` is passed over, and `removal.verify` does not look.
+    /// A failure of `removal.delete` is ignored, and `removal.verify` does not check for remaining records.
     NoVerify,
-    /// What was staged is not removed, and not looked for.
+    /// Staged values are neither deleted nor checked by `removal.verify`.
     StagedStays,
     /// Only `.trash/<generation>` is deleted and verified, not what earlier generations left of the scope.
     OwnTrashAlone,
-    /// A request of a tenant removes everything.
+    /// A request for one tenant removes all tenants.
     GlobalInstead,
     /// A failed attempt leaves the counters at zero.
     CountersOnFailure,
-    /// After a start, a pending scope that nobody counted is said to hold nothing.
+    /// After a start, a pending scope reports zero usage although its records were never counted.
     UncountedIsZero,
-    /// A start takes over every epoch directory.
+    /// A start loads the records of every epoch directory, even those of removed epochs.
     Revives,
     /// A start takes a tenant's epoch from the names of its directories.
     EpochFromNames,
@@ -48,13 +48,13 @@ pub(super) enum Mistake {
     CountersPerScope,
     /// A global acknowledgement covers the tenants' later requests.
     AckTooFar,
-    /// The mode of the highest request of a scope hides that an earlier one is physical.
+    /// A scope's pending entry takes the mode of its latest request, although an earlier request is physical.
     ModeOfTheFloor,
     /// A global logical request covers a pending physical one of a tenant.
     ModeOfOneScope,
-    /// `removal.open` opens what a later removal has closed.
+    /// `removal.open` also opens fences that a later removal has closed.
     OpensForAll,
-    /// `removal.open` compares with the fence's epoch, which after a start may be a marker's that is not acknowledged.
+    /// `removal.open` trusts the fence's epoch, which after a start may come from a marker that is not acknowledged.
     OpensByEpoch,
 }
 

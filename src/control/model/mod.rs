@@ -6,32 +6,32 @@
 //!
 //! | step | who | what |
 //! |---|---|---|
-//! | `ledger.submit` | caller | durable, a generation of the one sequence; the answer may get lost, the same id again is the same request |
-//! | `removal.accept` | caller | closes the fences of the tenants that are behind the generation, towards it, which hides what they hold; only then the caller is answered |
-//! | `ledger.poll` | agent | what this storage has not acknowledged, one entry a scope; changes nothing. The agent takes any of the entries: a failed removal waits for its next attempt and others go on |
-//! | `removal.fence` | agent | closes the fences of the tenants that are behind the generation, towards it |
+//! | `ledger.submit` | caller | records the request durably, with the next generation. The answer may get lost, and repeating the id makes no new request |
+//! | `removal.accept` | caller | closes the fences of the scope's tenants whose epoch is below the generation, which hides their values. Only then is the caller answered |
+//! | `ledger.poll` | agent | lists what this store has not acknowledged, one entry for each scope, and changes nothing. The agent may take any entry, so a failed removal does not block the others |
+//! | `removal.fence` | agent | closes the same fences as `removal.accept`, if they are still open |
 //! | `removal.drain` | agent | waits until no lease is in progress there |
 //! | `removal.hide` | agent | names leave the index; counters stay |
 //! | `removal.trash` | agent | renames the epoch directories below the generation into `.trash/<generation>`, one at a time |
-//! | `removal.delete` | agent | deletes one record, or one staged value, at a time: of the scope and below the generation, in the trash of whichever generation |
+//! | `removal.delete` | agent | deletes the scope's records and staged values below the generation one at a time, also from the trash of earlier removals |
 //! | `removal.verify` | agent | the scope is empty below the generation: live, trash, staging, names. Else the attempt fails |
 //! | `removal.sync` | agent | what was deleted and renamed stays so |
 //! | `removal.epoch` | agent | makes the new epoch directories |
-//! | `removal.marker` | agent | the applied marker is durable; an error may mean that it is |
+//! | `removal.marker` | agent | writes the store's durable marker that the removal is applied. It may be durable even after an error |
 //! | `removal.counters` | agent | the scope's usage is zero |
-//! | `ledger.ack` | agent | forward only; covers every earlier request that the scope includes; the answer may get lost |
-//! | `removal.open` | agent | after that answer: the fence opens under the new epoch, unless closed towards a generation that is not acknowledged |
-//! | `stage.create` | writer | a file in `.staging`, admitted while the fence is open; the epoch may have been told earlier, with the work |
-//! | `publish.commit` | writer | three parts, as others may run between them: a lease (refused when closed, or the told epoch has passed), the rename into the directory it was admitted to, the name |
+//! | `ledger.ack` | agent | acknowledges this request and every earlier one that its scope includes. The answer may get lost |
+//! | `removal.open` | agent | after that answer, opens the fences under the new epoch, unless a later removal has closed them |
+//! | `stage.create` | writer | creates a file in `.staging` while the fence is open. The writer may have been told its epoch earlier, with its work |
+//! | `publish.commit` | writer | three parts, between which others may run: take a lease (refused if the fence is closed or the epoch has passed), rename the file into its epoch directory, add the name to the index |
 //!
-//! A logical removal leaves out `removal.delete`, `removal.sync` and what `removal.verify` says of bytes; usage stays
-//! until the trash is deleted, at leisure or at the next start. A request is done physically if anything physical
-//! would be acknowledged with it, of any scope that its own includes.
+//! A logical removal skips `removal.delete`, `removal.sync` and the check for remaining records in `removal.verify`. Its
+//! usage stays counted until the trash is emptied, in the background or at the next start. An attempt is physical if its
+//! acknowledgement would also cover a physical request, of its own scope or of one that it includes.
 //!
-//! A crash takes memory and staging; a power loss may also undo every rename, creation and deletion since the last
-//! `removal.sync`. A start polls (pending tenants stay closed and are neither scanned nor counted), empties staging
-//! and trash, deletes epoch directories below the marker, and scans the others under the *marker's* epoch. A pending
-//! request that the marker covers needs nothing but what follows the marker.
+//! A crash loses the daemon's memory and the staged values. A power loss may also undo every rename, creation and deletion
+//! since the last `removal.sync`. A start polls (pending tenants stay closed, and are neither scanned nor counted), empties
+//! staging and trash, deletes the epoch directories below the marker, and scans the others under the *marker's* epoch. If
+//! the marker already covers a pending request, only the steps after `removal.marker` are run.
 //!
 //! # Invariants
 //!
@@ -71,19 +71,19 @@ use self::mistakes::Mistake;
 use self::system::*;
 use crate::scope::Mode;
 
-/// The protocol, with a bounded number of those who use it and of what goes wrong.
+/// One configuration of the model: its callers and writers, and how many faults may happen.
 #[derive(Debug, Clone)]
 struct Protocol {
-    /// Who asks for removals, each once, in any order.
+    /// The scope and mode that each caller asks to remove. Each caller asks once, and they ask in any order.
     callers: Vec<(Scope, Mode)>,
     /// The tenant of each value.
     owners: [usize; VALUES],
-    /// Which writers there are.
+    /// For each writer, whether it takes part.
     writes: [bool; WRITERS],
     /// Whether a writer is told its epoch first, with its work, and creates its file later.
     conditional: [bool; WRITERS],
     luck: Luck,
-    /// Whether a crash may undo what was not synced: all of it, or nothing.
+    /// Whether a crash may be a power loss, which undoes all changes that were not synced.
     power_loss: bool,
     /// Whether answers to `ledger.submit` and `ledger.ack` get lost.
     lost_answers: bool,
@@ -99,24 +99,24 @@ enum Action {
         caller: usize,
         answered: bool,
     },
-    /// `removal.accept`, and the answer.
+    /// `removal.accept`, after which this caller gets its answer.
     Answer(usize),
     /// The other storage applies and acknowledges something.
     PeerAcks(Pending),
-    /// `ledger.poll`, and what the agent takes from it.
+    /// `ledger.poll`, with the entry that the agent chooses to work on.
     Poll(Pending),
     /// The agent's next step succeeds.
     Step(Step),
-    /// It fails before it has done anything.
+    /// The agent's next step fails before it has changed anything.
     Fails(Step),
-    /// `removal.marker` fails, and is durable all the same.
+    /// `removal.marker` reports an error, although the marker is durable.
     MarkerUncertain,
     /// `ledger.ack` is recorded, and the answer is lost.
     AckUnanswered,
     /// A writer's next step.
     Write(usize),
     Evict(usize),
-    /// Late deletion of what a logical removal left.
+    /// Deletes a value that a logical removal has left in the trash.
     Collect(usize),
     Crash,
     PowerLoss,
@@ -177,7 +177,7 @@ impl Model for Protocol {
     }
 }
 
-/// A path as the steps of the protocol.
+/// Formats a path through the model, with one step on each line.
 fn shown(actions: Vec<Action>) -> String {
     let line = |action: Action| match action {
         Action::Step(step) => step.name().to_owned(),
@@ -187,7 +187,7 @@ fn shown(actions: Vec<Action>) -> String {
     actions.into_iter().map(|action| format!("\n  {}", line(action))).collect()
 }
 
-/// Checks every state there is. They are at least `least`, or the model has lost its subject.
+/// Asserts that all properties hold. Fewer than `least` states would mean that the model no longer explores enough.
 fn holds(protocol: Protocol, least: usize) {
     let properties = protocol.all_properties();
     let checker = protocol.checker().spawn_bfs().join();
@@ -204,7 +204,7 @@ fn holds(protocol: Protocol, least: usize) {
     assert!(states >= least, "only {states} states");
 }
 
-/// Checks that a mistake violates an invariant.
+/// Asserts that the model with `mistake` planted violates `invariant`.
 fn breaks(mut protocol: Protocol, mistake: Mistake, invariant: &'static str) {
     protocol.mistake = Some(mistake);
     let until = HasDiscoveries::AllOf(BTreeSet::from([invariant]));

@@ -1,12 +1,11 @@
-//! (tests) The transitions: every step of the protocol, every step of those who write meanwhile, and everything that
-//! may go wrong.
+//! (tests) The model's transitions: the steps of the protocol, the steps of concurrent writers, and the faults.
 
 use super::mistakes::Mistake;
 use super::system::*;
 use super::{Action, Protocol};
 use crate::scope::Mode;
 
-/// A physical removal. `removal.open` waits for the answer to `ledger.ack`.
+/// The steps of a physical removal. `removal.open` waits for the answer to `ledger.ack`.
 const PHYSICAL: [Step; 12] = [
     Step::Fence,
     Step::Drain,
@@ -22,7 +21,7 @@ const PHYSICAL: [Step; 12] = [
     Step::Open,
 ];
 
-/// A logical one leaves the records in the trash, promises nothing about the disk, and stays counted.
+/// The steps of a logical removal. It leaves the records in the trash, where they stay counted, and syncs nothing.
 const LOGICAL: [Step; 10] = [
     Step::Fence,
     Step::Drain,
@@ -60,7 +59,7 @@ impl Protocol {
         plan
     }
 
-    /// `ledger.poll`: what a storage has not acknowledged, one entry a scope. It changes nothing.
+    /// `ledger.poll`: the removals that a store has not acknowledged, with one entry for each scope. It changes nothing.
     pub(super) fn poll(&self, ledger: &Ledger, storage: usize) -> Vec<Pending> {
         let acked = &ledger.watermarks[storage];
         let open = |scope: &Scope| {
@@ -69,7 +68,7 @@ impl Protocol {
         };
         let entry = |scope: Scope| {
             let generation = ledger.floors.of(scope);
-            // An acknowledgement of this entry acknowledges each of these.
+            // The requests that an acknowledgement of this entry would cover.
             let mut covered = ledger.requests.iter().filter(|r| match self.mistake {
                 Some(Mistake::ModeOfTheFloor) => r.scope == scope && r.generation == generation,
                 Some(Mistake::ModeOfOneScope) => r.scope == scope && !acked.covers(r.scope, r.generation),
@@ -85,7 +84,7 @@ impl Protocol {
         Scope::ALL.into_iter().filter(open).map(entry).collect()
     }
 
-    /// `ledger.submit`: the same id again is the same request.
+    /// `ledger.submit`. A caller that repeats its id makes no new request.
     fn submit(&self, s: &mut System, caller: usize) {
         let known = s.ledger.requests.iter().any(|r| r.caller == caller);
         if known && !self.is(Mistake::RepeatIsNew) {
@@ -104,11 +103,11 @@ impl Protocol {
         s.ledger.floors.advance(scope, generation);
     }
 
-    /// `removal.accept`: nothing of the scope from before is found any more, and nothing comes in that would be removed.
+    /// `removal.accept`: closes the scope's fences, which hides its old values and blocks the writes that it would remove.
     fn accept(&self, s: &mut System, caller: usize) {
         let asked = s.ledger.requests.iter().find(|r| r.caller == caller).cloned();
         let Some(Request { scope, mode, generation, .. }) = asked else { return };
-        // The agent may have been faster.
+        // The agent may have applied the removal already.
         if !s.marker.covers(scope, generation) && !self.is(Mistake::AnswersFirst) {
             self.fence(s, Pending { scope, generation, mode });
         }
@@ -121,7 +120,7 @@ impl Protocol {
         }
     }
 
-    /// `ledger.ack`: only forward. Covers every earlier request that the scope includes.
+    /// `ledger.ack`: raises the store's watermark, and so covers every earlier request that the scope includes.
     fn acknowledge(&self, s: &mut System, what: Pending) {
         let acked = s.ledger.watermarks[0];
         for r in &mut s.ledger.requests {
@@ -137,7 +136,7 @@ impl Protocol {
         }
     }
 
-    /// The agent takes an entry of the poll. Where the marker covers it, only what follows the marker is left.
+    /// The agent starts an attempt at an entry of the poll. If the marker covers the entry, it resumes after the marker.
     fn take(&self, s: &mut System, what: Pending) {
         if self.is(Mistake::DestructivePoll) {
             s.ledger.floors.set(what.scope, 0);
@@ -148,19 +147,19 @@ impl Protocol {
         s.daemon.work = Some(Work { what, at });
     }
 
-    /// What a removal removes from.
+    /// The scope that a removal really clears. Only a planted mistake makes it differ from the requested scope.
     fn reach(&self, what: Pending) -> Scope {
         if self.is(Mistake::GlobalInstead) { Scope::Global } else { what.scope }
     }
 
-    /// The tenants that a removal advances: those of its scope that no later one has gone beyond.
+    /// The tenants in a removal's scope whose epoch is still below its generation.
     fn affected(&self, s: &System, what: Pending) -> Vec<usize> {
         let reach = self.reach(what);
         let behind = |t: &usize| reach.has(*t) && s.daemon.fences[*t].epoch < what.generation;
         (0..TENANTS).filter(behind).collect()
     }
 
-    /// What is there to delete: a record of the scope in the trash, below the generation.
+    /// The next value to delete from the trash: a record of the scope in an epoch below the generation.
     fn trashed(&self, s: &System, what: Pending) -> Option<usize> {
         let trash = |place| match place {
             Place::Live => false,
@@ -173,7 +172,7 @@ impl Protocol {
         })
     }
 
-    /// The same, in `.staging`.
+    /// The next writer whose staged value must be deleted: one of the scope, in an epoch below the generation.
     fn staged(&self, s: &System, what: Pending) -> Option<usize> {
         (0..WRITERS).filter(|_| !self.is(Mistake::StagedStays)).find(|&w| {
             let below = s.writers[w].staged().is_some_and(|epoch| epoch < what.generation);
@@ -193,7 +192,7 @@ impl Protocol {
         live.is_none() && !named && !kept
     }
 
-    /// The agent's next step succeeds. `None` where it has to wait.
+    /// Carries out the agent's next step successfully. Returns `None` if the step has to wait.
     fn advance(&self, s: &mut System) -> Option<()> {
         let work = s.daemon.work?;
         let what = work.what;
@@ -253,12 +252,12 @@ impl Protocol {
         Some(())
     }
 
-    /// `removal.delete`: one record, or one staged value; at last the emptied directories. Whether that was all.
+    /// `removal.delete`: deletes one record or staged value, or at last the directories. Returns whether it is done.
     fn delete_one(&self, s: &mut System, what: Pending) -> bool {
         if let Some(value) = self.trashed(s, what) {
             let owner = self.owners[value];
             s.disk.records[value] = None;
-            // Left by a logical removal of a tenant that has gone beyond this one, and is open: counted until now.
+            // A later logical removal left this record, and its tenant is open again. `removal.counters` skips that tenant.
             if !self.affected(s, what).contains(&owner) {
                 s.daemon.usage[owner] = s.daemon.usage[owner].map(|n| n.saturating_sub(1));
             }
@@ -280,12 +279,12 @@ impl Protocol {
         true
     }
 
-    /// `removal.open`: under the new epoch, unless a later removal has closed the fence.
+    /// `removal.open`: opens the fences under the new epoch, except those that a later removal has closed.
     fn open(&self, s: &mut System, what: Pending) {
         for tenant in (0..TENANTS).filter(|t| self.reach(what).has(*t)) {
             let fence = &mut s.daemon.fences[tenant];
             fence.epoch = fence.epoch.max(what.generation);
-            // Not by the fence's epoch: after a start that is the marker's, which the ledger may not know yet.
+            // The fence's epoch will not do here: after a start it is the marker's, which may not be acknowledged yet.
             let acked = if self.is(Mistake::OpensByEpoch) { fence.epoch } else { what.generation };
             if self.is(Mistake::OpensForAll) || fence.closed_towards <= Some(acked) {
                 fence.closed_towards = None;
@@ -296,7 +295,7 @@ impl Protocol {
         }
     }
 
-    /// Makes a tenant's epoch directory where it is missing, and takes over what is in it.
+    /// Creates a tenant's epoch directory if it is missing, and loads its records into the index.
     fn scan(&self, s: &mut System, tenant: usize) {
         let epoch = s.daemon.fences[tenant].epoch;
         s.disk.make_dir(tenant, epoch);
@@ -307,7 +306,7 @@ impl Protocol {
         s.daemon.usage[tenant] = Some(s.disk.count(&self.owners, tenant));
     }
 
-    /// The agent's step fails, before it has done anything; the attempt ends, the fence stays closed.
+    /// The agent's step fails before it has changed anything. The attempt ends, and the fences stay closed.
     fn fail(&self, s: &mut System) -> Option<()> {
         let work = s.daemon.work?;
         let plan = self.plan(work.what.mode);
@@ -329,7 +328,7 @@ impl Protocol {
         Some(())
     }
 
-    /// A writer's next step.
+    /// Carries out the next step of writer `w`. Returns `None` if it has to wait or is done.
     fn write(&self, s: &mut System, w: usize) -> Option<()> {
         let value = TENANTS + w;
         let owner = self.owners[TENANTS + w];
@@ -343,7 +342,7 @@ impl Protocol {
                 let current = told == fence.epoch || self.is(Mistake::NoEpochCheck);
                 if current && fence.is_open() { Writer::Leased { told, admitted } } else { Writer::Done }
             }
-            // Through the descriptor of the epoch directory that it was admitted to, wherever that is now.
+            // The rename uses a descriptor of the epoch directory that admitted the writer, wherever that is now.
             Writer::Leased { told, admitted } => {
                 let dir = if self.is(Mistake::NoEpochCheck) { fence.epoch } else { admitted };
                 if s.disk.dir(owner, dir).is_some() {
@@ -362,7 +361,7 @@ impl Protocol {
         Some(())
     }
 
-    /// Eviction of a value with a name, or the late deletion of one that a logical removal left in the trash.
+    /// Deletes one value, either by eviction or from the trash of a logical removal.
     fn discard(&self, s: &mut System, value: usize) {
         let owner = self.owners[value];
         s.disk.records[value] = None;
@@ -382,7 +381,7 @@ impl Protocol {
         s.daemon = Daemon::default();
         s.seen = Seen { wronged: s.seen.wronged, ..Seen::default() };
         for writer in &mut s.writers {
-            // Work that was given out is still out there; what was staged is lost with its process.
+            // A writer that has staged nothing yet survives the crash, and keeps its epoch. Staged files are lost.
             if !matches!(writer, Writer::Idle | Writer::Told(_)) {
                 *writer = Writer::Done;
             }
@@ -392,7 +391,7 @@ impl Protocol {
         }
     }
 
-    /// The next step of a start: learn what is pending, clean up, take over what is left.
+    /// Carries out the next step of a start: poll the ledger, clean up, and then load the remaining records.
     fn recover(&self, s: &mut System) {
         match s.daemon.phase {
             Phase::Down => {
@@ -444,7 +443,7 @@ impl Protocol {
         }
     }
 
-    /// Everything that may happen next.
+    /// Adds to `actions` every action that may happen in this state.
     pub(super) fn possible(&self, s: &System, actions: &mut Vec<Action>) {
         for (caller, state) in s.callers.iter().enumerate() {
             match state {
@@ -498,7 +497,7 @@ impl Protocol {
         }
     }
 
-    /// What follows from an action; `None` where it cannot happen.
+    /// Returns the state after an action, or `None` if the action cannot happen.
     pub(super) fn after(&self, before: &System, action: Action) -> Option<System> {
         let mut s = before.clone();
         match action {
@@ -537,7 +536,7 @@ impl Protocol {
         Some(s)
     }
 
-    /// Whether a value went, from the disk or from sight, that nobody asked to go.
+    /// Whether an action has deleted or hidden a value that no removal covers and that was not evicted.
     fn wronged(&self, before: &System, after: &System, action: Action) -> bool {
         let asked = |value: usize, epoch: Number| {
             let covers = |r: &Request| r.scope.has(self.owners[value]) && r.generation > epoch;

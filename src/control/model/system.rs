@@ -1,5 +1,5 @@
-//! (tests) The state of the model: what the ledger holds, what is on disk, what the daemon has in memory, where each
-//! writer is; and what is remembered only to judge it. Plain values, small and copied often.
+//! (tests) The state of the model: the ledger, the disk, the daemon's memory, each writer's progress, and the history that
+//! only the invariants read. All are small plain values, because the checker copies them often.
 
 use crate::scope::Mode;
 
@@ -7,9 +7,9 @@ pub(super) const TENANTS: usize = 2;
 /// Values 0 and 1 are published in tenants 0 and 1 at the start; each writer then has one of its own.
 pub(super) const VALUES: usize = 4;
 pub(super) const WRITERS: usize = VALUES - TENANTS;
-/// Epochs 0 to 3: as many requests as a configuration may have, and the beginning.
+/// Epoch 0, and one more epoch for each of the up to three requests of a configuration.
 pub(super) const EPOCHS: usize = 4;
-/// The storage that is modelled, and one that only acknowledges.
+/// Store 0 is modelled in full. Store 1 only acknowledges.
 pub(super) const STORAGES: usize = 2;
 
 /// A generation, or the epoch that it leads to.
@@ -33,7 +33,7 @@ impl Scope {
     }
 }
 
-/// A number for each scope: `ledger::Applied`, and the watermarks of one storage.
+/// A generation for each scope. It models both a store's markers (`ledger::Applied`) and its acknowledgements.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Marks {
     pub(super) global: Number,
@@ -74,9 +74,9 @@ pub(super) struct Request {
     pub(super) scope: Scope,
     pub(super) mode: Mode,
     pub(super) generation: Number,
-    /// (judging) The values of the scope that were published when it was made: a caller expects these to go.
+    /// (only for the invariants) The values of the scope that were visible when the request was made, and so must go.
     pub(super) doomed: [bool; VALUES],
-    /// (judging) How the removal was done that storage 0 acknowledged it with.
+    /// (only for the invariants) The mode of the attempt with which store 0 acknowledged this request.
     pub(super) reported: Option<Mode>,
 }
 
@@ -87,7 +87,7 @@ pub(super) struct Pending {
     pub(super) mode: Mode,
 }
 
-/// Durable at once, and elsewhere: no crash of the daemon takes anything from it.
+/// The model's ledger. Its changes are durable at once, and a crash of the daemon loses none of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Ledger {
     pub(super) requests: Vec<Request>,
@@ -95,7 +95,7 @@ pub(super) struct Ledger {
     pub(super) floors: Marks,
     /// Highest generation acknowledged, per storage.
     pub(super) watermarks: [Marks; STORAGES],
-    /// (judging) What storage 0 sent acknowledgements of.
+    /// (only for the invariants) The acknowledgements that store 0 has really sent.
     pub(super) sent: Marks,
 }
 
@@ -109,7 +109,7 @@ pub(super) enum Place {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Record {
-    /// The epoch directory that it is in, wherever that is now.
+    /// The number of the epoch directory that holds the record, whether that directory is live or in the trash.
     pub(super) dir: Number,
     /// The epoch that its writer was told.
     pub(super) epoch: Number,
@@ -123,25 +123,25 @@ pub(super) struct Disk {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
-    /// The process is dead.
+    /// The daemon is not running.
     #[default]
     Down,
-    /// It knows what is pending.
+    /// The starting daemon has read the pending removals from the ledger.
     Polled,
-    /// Staging, trash and garbage are gone.
+    /// The starting daemon has emptied staging and the trash, and has deleted the directories of removed epochs.
     Cleaned,
-    /// It serves.
+    /// The daemon serves.
     Up,
 }
 
-/// Where a write is. Its value has the number `TENANTS` + its own.
+/// The progress of a writer. Writer `w` writes the value with the number `TENANTS + w`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Writer {
     #[default]
     Idle,
-    /// Took its work, and the epoch that came with it, but has not created anything.
+    /// The writer was told an epoch together with its work, but has not created a file yet.
     Told(Number),
-    /// `stage.create`: a file in `.staging`, admitted under one epoch on behalf of what was told.
+    /// `stage.create`: the writer has a file in `.staging`, created in epoch `admitted` for work of epoch `told`.
     Staged { told: Number, admitted: Number },
     /// Holds a lease; the file is still in `.staging`.
     Leased { told: Number, admitted: Number },
@@ -152,7 +152,7 @@ pub(super) enum Writer {
 }
 
 impl Writer {
-    /// The epoch of the file that it has in `.staging`.
+    /// The epoch of the writer's file in `.staging`, if it has one.
     pub(super) fn staged(self) -> Option<Number> {
         match self {
             Writer::Staged { admitted, .. } | Writer::Leased { admitted, .. } => Some(admitted),
@@ -217,27 +217,27 @@ impl Step {
     }
 }
 
-/// The removal that the agent is at.
+/// The attempt that the agent is making.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Work {
     pub(super) what: Pending,
-    /// Index into the plan.
+    /// The next step, as an index into `Protocol::plan`.
     pub(super) at: usize,
 }
 
-/// What a crash takes.
+/// The daemon's memory, which a crash loses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Daemon {
     pub(super) phase: Phase,
     pub(super) fences: [Fence; TENANTS],
-    /// Which values a name leads to, and the epoch of each.
+    /// The index: for each value, its epoch if it is visible.
     pub(super) names: [Option<Number>; VALUES],
-    /// Counted records; `None` where nothing was counted since the start.
+    /// Each tenant's count of records, or `None` if they have not been counted since the start.
     pub(super) usage: [Option<u8>; TENANTS],
     pub(super) work: Option<Work>,
 }
 
-/// How much may still go wrong.
+/// How many crashes, failed steps and evictions may still happen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Luck {
     pub(super) crashes: u8,
@@ -249,14 +249,14 @@ pub(super) struct Luck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::control) enum Caller {
     New,
-    /// Its request is durable, and nobody was told.
+    /// The request is durable, but the caller has no answer yet.
     Recorded,
-    /// The answer was lost: it will repeat itself.
+    /// The ledger's answer was lost, so the caller will submit its request again.
     Unanswered,
     Answered,
 }
 
-/// (judging) What the state alone does not tell.
+/// History that only the invariants read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(in crate::control) struct Seen {
     /// The generation that each tenant was fenced for since the start of the daemon.
@@ -274,7 +274,7 @@ pub(super) struct System {
     /// The storage's applied markers: durable at once, in the storage's own file.
     pub(super) marker: Marks,
     pub(super) disk: Disk,
-    /// What a power loss falls back to.
+    /// The disk as of the last sync, to which a power loss reverts.
     pub(super) synced: Disk,
     pub(super) daemon: Daemon,
     pub(super) writers: [Writer; WRITERS],
@@ -283,7 +283,7 @@ pub(super) struct System {
 }
 
 impl Disk {
-    /// An epoch directory each, and a record in it.
+    /// The initial disk, on which each tenant has the directory of epoch 0 with one record.
     pub(super) fn fresh() -> Disk {
         let mut disk = Disk::default();
         for tenant in 0..TENANTS {
@@ -301,7 +301,7 @@ impl Disk {
         self.dirs[tenant][usize::from(epoch)].get_or_insert(Place::Live);
     }
 
-    /// The first epoch directory of the scope below a generation in a place of this kind.
+    /// The tenant and epoch of the scope's first epoch directory that is below `below`, and whose place satisfies `at`.
     pub(super) fn first_dir(
         &self,
         scope: Scope,

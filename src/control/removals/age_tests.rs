@@ -25,7 +25,7 @@ pub(super) fn clear(host: &Removals, name: &str, mode: Mode) {
     assert!(wait_until(|| host.pending_count(None) == 0 && host.ledger.unfinished().unwrap().is_empty()));
 }
 
-/// Makes as many requests as lie between two droppings. All but the last are for a tenant that then goes.
+/// Submits enough removals to trigger one dropping of rows. All but the last clear a tenant that is then deleted.
 pub(super) fn come_and_go(host: &Removals, round: usize) {
     host.store.make_tenant(format!("uncleared-{round}").as_bytes(), 0o700, 0, 0).unwrap();
     if let Some(before) = round.checked_sub(1) {
@@ -99,13 +99,13 @@ fn tenants_that_came_and_went_leave_no_rows_in_a_fleet() {
     let hosts = ["one", "two"].map(|name| open(&dir.path().join(name), &coordinator));
     let tables = "(agent) (memory) (outline) applied asked baseline complete=0 coordinator deleted floors identity \
                   ids=0 past=0 sequence storages tokens waiting=0 watermarks=0";
-    // The tests of `forget` count the keys of `gone`, `left` and `retired`, and those of `fail` go with their request.
+    // The tests of `forget` count the etcd keys `gone`, `left` and `retired`. A key `fail` is deleted with its request.
     let kinds = "ack baseline done fail=0 floor gone=0 has ledger_id left=0 mver open=0 past req retired=0 rid \
                  seen seq session storage";
     assert_eq!(assert_same_sizes(&hosts), [tables, kinds]);
 }
 
-/// A start would refuse the store without them.
+/// A start would refuse a store whose trash has a tenant without rows in the ledger.
 #[test]
 fn a_deleted_tenant_keeps_its_rows_while_it_has_trash() {
     let dir = tempfile::tempdir().unwrap();

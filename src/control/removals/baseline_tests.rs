@@ -1,4 +1,4 @@
-//! What the baseline must not cost: no live value goes, and no removed one returns.
+//! Tests that dropping the rows of deleted tenants loses no live value, and brings no removed value back.
 
 use std::io::Write;
 use std::path::Path;
@@ -52,7 +52,7 @@ fn wait_until_idle(host: &Removals) {
     ));
 }
 
-/// Deletes the tenant, which was cleared, and lets others come and go until it is dropped.
+/// Deletes the tenant, which was cleared, and then creates and deletes other tenants until its rows are dropped.
 fn delete_and_drop(host: &Removals) {
     host.store.remove_tenant(NAME.as_bytes()).unwrap();
     come_and_go(host, 0);
@@ -169,7 +169,7 @@ fn poll_lists_a_missed_removal_whose_generation_is_not_its_own() {
     let host = open(&dir.path().join("store"), &Coordinator::Local);
     make_tenant(&host.store);
     clear(&host, "default", Mode::Logical);
-    // The first is another tenant's request, and the ledger lacks the second.
+    // Generation 1 belongs to another tenant's request, and the ledger has no generation 2.
     for generation in [1, 2].map(Generation) {
         let missed = Pending { scope: Scope::Tenant(tenant()), generation, mode: Mode::Physical };
         host.store.accept_removal(&missed);

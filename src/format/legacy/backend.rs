@@ -1,25 +1,25 @@
-//! The files of Mooncake's backends that keep many values in one, told by their names.
+//! Recognises, by their names, the files of those Mooncake backends that keep many values in one file.
 
 /// A file that holds many values, with the index beside it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pack {
-    /// `kv_cache.data` and `kv_cache.meta`: all values of an offset allocator.
+    /// `kv_cache.data` and `kv_cache.meta`, which hold all values of Mooncake's offset allocator backend.
     Pool,
-    /// `ID.bucket` and `ID.meta`: some values, written at once. A higher number is later.
+    /// `ID.bucket` and `ID.meta`, which hold values that were written together. A bucket with a higher ID is newer.
     Bucket(u64),
 }
 
-/// What a file of a pack is.
+/// Which of the two files of a pack is meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The values.
+    /// The file that holds the values.
     Values,
-    /// Where they are.
+    /// The file that says where each value is.
     Index,
 }
 
 impl Pack {
-    /// What a file in Mooncake's storage directory is by its name, if it is of a pack.
+    /// Parses the name of a file in Mooncake's storage directory. Returns `None` if the file belongs to no pack.
     pub fn of(name: &[u8]) -> Option<(Pack, Part)> {
         match name {
             b"kv_cache.data" => return Some((Pack::Pool, Part::Values)),
@@ -33,11 +33,11 @@ impl Pack {
             "meta" => Part::Index,
             _ => return None,
         };
-        // Mooncake finds no other spelling of the number.
+        // Mooncake opens only the plain decimal spelling of the ID, so `01.bucket` is no bucket.
         (pack.name(part).as_bytes() == name).then_some((pack, part))
     }
 
-    /// The name of a file of it.
+    /// The file name of one part of this pack.
     pub fn name(self, part: Part) -> String {
         match (self, part) {
             (Pack::Pool, Part::Values) => "kv_cache.data".into(),
@@ -47,7 +47,7 @@ impl Pack {
         }
     }
 
-    /// A word for the backend, as listings spell it.
+    /// The backend's name in the listings of fencefs.
     pub fn as_str(self) -> &'static str {
         match self {
             Pack::Bucket(_) => "bucket",

@@ -1,8 +1,8 @@
-//! Buckets: `ID.bucket` is, for each value, the bytes of its storage key and then its own; `ID.meta` says where.
+//! Mooncake's buckets. `ID.bucket` has each value's storage key followed by its bytes, and the index `ID.meta` says where.
 //!
-//! The index is a protobuf message: field 1 the length of all keys and values, field 2 each storage key, field 3 the
-//! place of each in the same order: 1 where its key begins, 2 the key's length, 3 the value's. Values stand in the order of
-//! the index. Between them there may be gaps, of values that are gone. An index with any other field is refused.
+//! The index is a protobuf message. Field 1 is the total length of keys and values, field 2 repeats for each storage key,
+//! and field 3 for each key's place (1 the key's offset, 2 its length, 3 the value's length). Values lie in the order of
+//! the index, with gaps where values were deleted. An index with any other field is refused.
 //!
 //! An entry whose key is all zeros is *erased*, and is no value. Mooncake writes no such key; fencefs does, in place, when the
 //! disk has no room for a new index.
@@ -22,10 +22,8 @@ const PLACE: u32 = 3;
 const PLACE_OFFSET: u32 = 1;
 const PLACE_KEY_BYTES: u32 = 2;
 const PLACE_VALUE_BYTES: u32 = 3;
-/// Bytes of an index that are read at once.
 const WINDOW_BYTES: usize = 8192;
 
-/// A parsed index.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     /// Each value, with the position of its key in the index file.
@@ -40,19 +38,19 @@ impl Index {
     }
 }
 
-/// The values of a bucket of `bucket_bytes`, as its index has them. What it claims is in the bucket, and no value is in
-/// another one; whether a key stands where it should is not looked at.
+/// Reads the index of a bucket file of `bucket_bytes` bytes, and returns its values. It checks that each value lies within
+/// the bucket and overlaps no other. It does not read the bucket to check that the keys are there.
 pub fn read_index(index: &File, bucket_bytes: u64) -> io::Result<Result<Vec<Packed>, Malformed>> {
     Ok(read_entries(index, bucket_bytes)?.map(Index::into_values))
 }
 
-/// [`read_index`], with what a change of the index needs.
+/// Like [`read_index`], but also returns the keys' positions in the index file, which erasing an entry needs.
 pub(crate) fn read_entries(index: &File, bucket_bytes: u64) -> io::Result<Result<Index, Malformed>> {
     let index_bytes = index.metadata()?.len();
     settle(read_values(&|buf, at| index.read_at(buf, at), index_bytes, bucket_bytes))
 }
 
-/// The same of an index in memory.
+/// Like [`read_index`], for an index that is in memory.
 pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, Malformed> {
     let found = read_values(&|buf, at| Ok(read_memory(index, buf, at)), index.len() as u64, bucket_bytes);
     settle(found).expect("memory does not fail").map(Index::into_values)
@@ -100,7 +98,7 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
 /// mark a value as deleted.
 pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
     match why {
-        // The other wire types are damage.
+        // Only protobuf's valid wire types count. Any other type means damage, not a new field.
         Malformed::WireType { field, wire_type: 0 | 1 | 2 | 5, .. }
             if field > PLACE.max(PLACE_VALUE_BYTES) =>
         {
@@ -110,7 +108,7 @@ pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
     }
 }
 
-/// Offset, length of the key, length of the value.
+/// Parses the place of one value into the key's offset, the key's length and the value's length.
 fn read_place(message: &[u8]) -> Result<[u64; 3], Stop> {
     let read = |buf: &mut [u8], at| Ok(read_memory(message, buf, at));
     let mut reader = FieldReader::<32>::new(&read, Span { offset: 0, bytes: message.len() as u64 });
@@ -124,7 +122,7 @@ fn read_place(message: &[u8]) -> Result<[u64; 3], Stop> {
     Ok(place)
 }
 
-/// An index of these values, as Mooncake writes it.
+/// Encodes an index of these values, as Mooncake writes it.
 pub fn write_index(values: &[Packed]) -> Vec<u8> {
     let mut out = Vec::new();
     let data_bytes = values.iter().map(|v| v.place.value.end() - v.place.key_at).sum();
@@ -142,7 +140,7 @@ pub fn write_index(values: &[Packed]) -> Vec<u8> {
     out
 }
 
-/// Zeros are left out.
+/// Appends a varint field, unless its value is 0, which protobuf leaves out.
 fn put_number(out: &mut Vec<u8>, field: u32, value: u64) {
     if value > 0 {
         wire::put_field(out, field, wire::VARINT, value);

@@ -1,12 +1,12 @@
-//! Writing a record as Mooncake writes it.
+//! Writes a record in Mooncake's format.
 
 use std::io;
 
 use super::storage_key::StorageKey;
 use super::wire;
 
-/// What stands before the value of a record of `value_bytes`: the key's field, then the value's tag and length. An
-/// empty value has no field.
+/// The bytes that precede a value of `value_bytes` bytes in its record: the key's field, then the value's tag and length.
+/// An empty value has no field.
 pub fn head(storage_key: &StorageKey, value_bytes: u64) -> Vec<u8> {
     let key = storage_key.as_bytes();
     let mut out = Vec::with_capacity(2 * (1 + wire::MAX_VARINT_BYTES) + key.len());
@@ -17,8 +17,8 @@ pub fn head(storage_key: &StorageKey, value_bytes: u64) -> Vec<u8> {
     out
 }
 
-/// Writes a whole record, taking exactly `value_bytes` from `value`. A value that ends before is
-/// [`io::ErrorKind::UnexpectedEof`], and what was written by then is no record.
+/// Writes a whole record, taking exactly `value_bytes` from `value`. If `value` ends early, this fails with
+/// [`io::ErrorKind::UnexpectedEof`], and the output is not a valid record.
 pub fn write(
     out: &mut (impl io::Write + ?Sized),
     storage_key: &StorageKey,

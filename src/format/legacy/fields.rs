@@ -1,5 +1,5 @@
-//! The fields of a protobuf message in a file, one by one. What a field holds is found, never read: a file may claim
-//! anything, no claim is believed beyond the file's end, and nothing is allocated for one.
+//! Iterates over the fields of a protobuf message in a file. A field of bytes is only located, until the caller reads it.
+//! The file is untrusted, so a length that reaches beyond the message's end is refused.
 
 use std::fs;
 use std::io;
@@ -11,23 +11,23 @@ use super::wire;
 /// Highest field number that protobuf has.
 const MAX_FIELD_NUMBER: u64 = (1 << 29) - 1;
 
-/// A stretch of a file.
+/// A range of bytes in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
-    /// Where it begins, in bytes from the start of the file.
+    /// The offset of its first byte in the file.
     pub offset: u64,
-    /// How long it is. `offset + bytes` is never beyond the end of the file.
+    /// Its length. `offset + bytes` is never beyond the end of the file.
     pub bytes: u64,
 }
 
 impl Span {
-    /// Where it ends.
+    /// The offset just after the last byte.
     pub fn end(self) -> u64 {
         self.offset + self.bytes
     }
 }
 
-/// What ends a message early.
+/// Why the parsing of a message has stopped early.
 #[derive(Debug)]
 pub(super) enum Stop {
     Io(io::Error),
@@ -40,7 +40,7 @@ impl From<Malformed> for Stop {
     }
 }
 
-/// A failing read is an error; a malformed message is a value.
+/// Splits a [`Stop`] into two results: the outer error is a failed read, and the inner one a malformed message.
 pub(super) fn settle<T>(end: Result<T, Stop>) -> io::Result<Result<T, Malformed>> {
     match end {
         Ok(found) => Ok(Ok(found)),
@@ -51,18 +51,15 @@ pub(super) fn settle<T>(end: Result<T, Stop>) -> io::Result<Result<T, Malformed>
 
 pub(super) type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<usize>;
 
-/// What a field holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content {
-    /// A varint.
     Number(u64),
-    /// Bytes, a text or a message.
+    /// The position of a length-delimited content: bytes, a text or a message.
     Bytes(Span),
-    /// Four or eight bytes.
+    /// A number of four or eight bytes, which is skipped.
     Fixed,
 }
 
-/// A field of a message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Field {
     pub(super) number: u32,
@@ -72,17 +69,17 @@ pub(super) struct Field {
 }
 
 impl Field {
-    /// The refusal of a field that the message cannot have, with this type or at all.
+    /// The error for a field that is unknown, or that has an unexpected wire type.
     pub(super) fn other_type(self) -> Stop {
         Malformed::WireType { at: self.at, field: self.number, wire_type: self.wire_type }.into()
     }
 
-    /// The bytes that it must hold.
+    /// The position of the field's bytes. Fails if the field is not length-delimited.
     pub(super) fn bytes(self) -> Result<Span, Stop> {
         if let Content::Bytes(span) = self.content { Ok(span) } else { Err(self.other_type()) }
     }
 
-    /// The number that it must hold.
+    /// The field's number value. Fails if the field is not a varint.
     pub(super) fn value(self) -> Result<u64, Stop> {
         if let Content::Number(number) = self.content { Ok(number) } else { Err(self.other_type()) }
     }
@@ -92,9 +89,9 @@ impl Field {
 pub(super) struct FieldReader<'a, const WINDOW: usize> {
     read: ReadAt<'a>,
     end: u64,
-    /// Where the next byte is. INVARIANT: at most `end`.
+    /// The offset of the next byte. INVARIANT: at most `end`.
     at: u64,
-    /// Where the field in hand begins.
+    /// The offset of the current field.
     field_at: u64,
     window: [u8; WINDOW],
     window_at: u64,
@@ -102,14 +99,13 @@ pub(super) struct FieldReader<'a, const WINDOW: usize> {
 }
 
 impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
-    /// Reads the message that is `message` of what `read` reads.
+    /// A reader for the message that occupies the range `message` of the source that `read` reads.
     pub(super) fn new(read: ReadAt<'a>, message: Span) -> Self {
         let at = message.offset;
         let window = [0; WINDOW];
         FieldReader { read, end: message.end(), at, field_at: at, window, window_at: 0, window_bytes: 0 }
     }
 
-    /// The next field; `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Field>, Stop> {
         if self.at >= self.end {
             return Ok(None);
@@ -141,7 +137,7 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         }
     }
 
-    /// Padding with zero groups is taken as protobuf takes it, up to ten bytes in all.
+    /// Reads a varint. Like protobuf, it accepts padding with zero groups, up to ten bytes in all.
     fn varint(&mut self) -> Result<u64, Stop> {
         let mut value = 0;
         let mut shift = 0;
@@ -184,7 +180,7 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         self.window[..self.window_bytes].get(start..end)
     }
 
-    /// Reads what a field holds, which the caller has found to be no longer than it may be.
+    /// Reads a field's bytes into memory. It allocates `span.bytes`, so the caller should check that length first.
     pub(super) fn read(&self, span: Span) -> Result<Vec<u8>, Stop> {
         if let Some(known) = self.in_window(span) {
             return Ok(known.to_vec());
@@ -197,7 +193,7 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
     }
 }
 
-/// Reads of bytes in memory as of a file: how many there were.
+/// Like pread(2) on a slice: copies the bytes from offset `at` into `buf`, and returns their number.
 pub(super) fn read_memory(bytes: &[u8], buf: &mut [u8], at: u64) -> usize {
     let rest = usize::try_from(at).ok().and_then(|at| bytes.get(at..)).unwrap_or(&[]);
     let n = rest.len().min(buf.len());
@@ -205,7 +201,7 @@ pub(super) fn read_memory(bytes: &[u8], buf: &mut [u8], at: u64) -> usize {
     n
 }
 
-/// Fills a buffer; false where what is read ends before.
+/// Fills `buf` from offset `at`. Returns false if the source ends first.
 pub(super) fn read_whole(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<bool> {
     let mut done = 0;
     while done < buf.len() {
@@ -217,12 +213,12 @@ pub(super) fn read_whole(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Resul
     Ok(true)
 }
 
-/// Fills a buffer from a file; false where the file ends before.
+/// Fills `buf` from offset `at` of a file. Returns false if the file ends first.
 pub(super) fn read_exactly(file: &fs::File, buf: &mut [u8], at: u64) -> io::Result<bool> {
     read_whole(&|buf, at| file.read_at(buf, at), buf, at)
 }
 
-/// Reads once, again when a signal came first; 0 at the end of the file.
+/// Makes one read, which it repeats after EINTR. Returns 0 at the end of the file.
 fn read_some(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<usize> {
     loop {
         match read(buf, at) {

@@ -1,69 +1,69 @@
-//! Why a file of Mooncake is not what it should be.
+//! The ways in which a file of Mooncake can be malformed.
 
 use std::fmt;
 
 use super::storage_key::MAX_STORAGE_KEY_BYTES;
 
-/// Most fields of a record; Mooncake writes two. Without an end a large file of tiny fields would stall a scan.
+/// The most fields that a record may have; Mooncake writes two. Without a limit, a file of tiny fields would stall a scan.
 pub(super) const MAX_FIELDS: usize = 1024;
 
-/// Why a file is no record. Offsets are where in the file the field begins.
+/// Why a record or an index is invalid. An offset is the position in the file at which the faulty field begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Malformed {
     /// The file has no bytes.
     Empty,
-    /// No field holds a key, or the last that does is empty: whose it is cannot be told.
+    /// The record has no key field, or its last key field is empty. So its tenant and key are unknown.
     NoKey,
     /// The key is longer than [`MAX_STORAGE_KEY_BYTES`].
     KeyTooLong {
-        /// Its length.
+        /// The key's length.
         bytes: u64,
     },
     /// The file ends inside a field.
     Cut {
-        /// The field's offset; its content's, when the file shrank while it was read.
+        /// The field's offset, or the offset of its content if the file shrank while it was read.
         at: u64,
     },
-    /// A number of more than ten bytes or 64 bits.
+    /// A varint has more than ten bytes, or does not fit in 64 bits.
     Varint {
         /// The field's offset.
         at: u64,
     },
-    /// A field number that protobuf does not have: 0 (as of zeros behind the record), or over 2^29 - 1.
+    /// A field number is invalid in protobuf: 0 (as when zeros follow the record), or above 2^29 - 1.
     FieldNumber {
         /// The field's offset.
         at: u64,
     },
-    /// Key or value of another type than bytes, or a group or an unknown type in any field. In a bucket's index also an unknown field.
+    /// A field has an unexpected wire type (key and value must be bytes), or a bucket's index has an unknown field.
     WireType {
         /// The field's offset.
         at: u64,
-        /// Its number.
+        /// The field's number.
         field: u32,
-        /// The type that it has.
+        /// The field's wire type.
         wire_type: u8,
     },
     /// More than `MAX_FIELDS` fields.
     TooManyFields,
-    /// An index that names so many keys, and so many places for them.
+    /// A bucket's index has different numbers of keys and of places.
     Uneven {
-        /// Keys.
+        /// The number of keys.
         keys: usize,
-        /// Places.
+        /// The number of places.
         places: usize,
     },
-    /// A value that an index places behind the end of the file, or in another one.
+    /// An index places a value beyond the end of the file, or inside another value.
     Misplaced {
-        /// Where it is said to be.
+        /// The offset that the index gives.
         at: u64,
     },
-    /// Another key stands where a value's own should.
+    /// The file has a different key at the place that the index gives for a value.
     OtherKey,
-    /// The bytes are others than were written: their checksum differs.
+    /// The value does not match its checksum.
     Checksum,
-    /// An index of another version than the one that is read.
+    /// The index has a version that fencefs does not support.
     Version {
-        /// That version.
+        /// The index's version.
         found: u64,
     },
 }

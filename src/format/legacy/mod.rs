@@ -1,11 +1,11 @@
-//! Mooncake's directories, byte for byte: where a record stands, what its file holds, whose it is.
+//! Mooncake's formats on disk, byte for byte: a record's path, the content of its file, and its tenant and key.
 //!
-//! Three backends write them. One keeps a file for each key (`place`, `record`); two keep many values in a file, behind
-//! their keys: in buckets with an index each (`bucket`), or in one pool (`pool`).
+//! Mooncake has three backends. One keeps a file for each key (`place`, `record`). Two keep many values in a file, each
+//! after its key: in buckets with an index each (`bucket`), or in one pool (`pool`).
 //!
-//! Released masters and clients have written these paths and bytes, so nothing here ever changes. Two keys can share
-//! a legacy path: whose record a file holds is known only from the *storage key* inside it. Nothing here opens,
-//! renames or removes; a damaged record is a value ([`Malformed`]), only a failing read is an error.
+//! Released versions of Mooncake wrote these formats, so they never change. Two keys can share a legacy path, so only the
+//! *storage key* (tenant and key) inside a file tells whose record it is. Nothing here opens, renames or deletes a file. A
+//! damaged record yields a [`Malformed`], and only a failed read yields an I/O error.
 
 mod backend;
 pub mod bucket;

@@ -1,32 +1,32 @@
-//! A value in a file that holds others too. Its key stands in the file as well, before it.
+//! A value in a file that holds many values. The value's key precedes it in that file.
 
 use std::fs::File;
 use std::io;
 
 use super::fields::{Span, read_exactly};
 
-/// Where in its file a value is.
+/// The position of a value and of its key in their file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Where its key begins.
+    /// The offset of the key.
     pub key_at: u64,
-    /// The value itself.
+    /// The range of the value's bytes.
     pub value: Span,
 }
 
 impl Place {
-    /// Whether a storage key stands there: what is elsewhere, or gone, is no value of it.
+    /// Whether the file really has `storage_key` at this place. If not, the bytes here are not that key's value.
     pub fn is_of(self, storage_key: &[u8], file: &File) -> io::Result<bool> {
         let mut found = vec![0; storage_key.len()];
         Ok(read_exactly(file, &mut found, self.key_at)? && found == storage_key)
     }
 }
 
-/// A value, as an index names it.
+/// An entry of a pack's index: a key, and the place of its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packed {
     /// The storage key: any bytes, of any length.
     pub key: Box<[u8]>,
-    /// Where it is.
+    /// Where the key and the value are in the pack's file.
     pub place: Place,
 }

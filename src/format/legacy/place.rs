@@ -1,18 +1,18 @@
-//! Where a storage key's record stands below Mooncake's fsdir, bit for bit.
+//! Computes a record's path below Mooncake's *fsdir*, its directory of records, exactly as Mooncake does.
 //!
-//! *Legacy*: `<letter>/<letter>/<sanitised storage key>`, where the letters are the low four bits and the next four of
-//! libstdc++'s `std::hash<std::string>`. *Canonical*, as Mooncake's RFC proposes: `<hh>/<hh>/<32 hex>`, the XXH3-128 of
-//! the storage key. One letter against two digits: no path is of both layouts.
+//! The *legacy* layout is `<letter>/<letter>/<sanitised storage key>`, where the letters are the low four bits and the next
+//! four of libstdc++'s `std::hash<std::string>`. The *canonical* layout of Mooncake's RFC is `<hh>/<hh>/<32 hex>`, the
+//! key's XXH3-128. The directories' names differ in length, so no path belongs to both layouts.
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::key::Digest;
 
-/// Name of the directory that holds the records, below Mooncake's storage directory, unless it is configured.
+/// The default name of the fsdir, the directory of records below Mooncake's storage directory.
 pub const FSDIR: &str = "file_per_key_dir";
 /// Below the fsdir: values that Mooncake is writing in the canonical layout; never records.
 pub const STAGING: &str = ".staging";
-/// The longest name that Linux filesystems carry.
+/// The longest file name that Linux filesystems allow.
 pub const MAX_NAME_BYTES: usize = 255;
 
 /// The seed that libstdc++ hashes strings with.
@@ -28,7 +28,7 @@ pub fn path(storage_key: &[u8]) -> Vec<u8> {
 
 /// The path below the fsdir of `storage_key` in the canonical layout that Mooncake's RFC proposes: `hh/hh/<32 hex>`.
 ///
-/// For `tenant NUL key` these are the digits of fencefs's own digest; a storage key without a tenant hashes as it is.
+/// For `tenant NUL key`, the digits equal fencefs's own digest. A storage key without a tenant is hashed as it is.
 pub fn canonical_path(storage_key: &[u8]) -> String {
     let hex = digest(storage_key).to_string();
     format!("{}/{}/{hex}", &hex[0..2], &hex[2..4])
@@ -38,7 +38,7 @@ fn digest(storage_key: &[u8]) -> Digest {
     Digest::from_u128(xxh3_128(storage_key))
 }
 
-/// A path of one of the two layouts: what a record there must be named by.
+/// A valid path in one of the two layouts, against which the storage key of the record there can be checked.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum LegacyPath {
     /// `hh/hh/<32 hex>`.
@@ -48,7 +48,7 @@ pub enum LegacyPath {
 }
 
 impl LegacyPath {
-    /// Parses a path relative to the fsdir; `None` for what neither layout can name.
+    /// Parses a path relative to the fsdir. Returns `None` if it is valid in neither layout.
     pub fn parse(path: &[u8]) -> Option<LegacyPath> {
         let mut parts = path.split(|b| *b == b'/');
         let first = parts.next()?;
@@ -65,7 +65,7 @@ impl LegacyPath {
         (first == &name[0..2] && second == &name[2..4]).then_some(LegacyPath::Canonical(digest))
     }
 
-    /// Whether the record of `storage_key` belongs here. A record elsewhere is never served, whatever it holds.
+    /// Whether this is the path of `storage_key`. A record that lies at another key's path is never served.
     pub fn binds(&self, storage_key: &[u8]) -> bool {
         match self {
             LegacyPath::Canonical(name) => digest(storage_key) == *name,
@@ -78,8 +78,8 @@ fn is_letter(level: &[u8]) -> bool {
     matches!(level, [b'a'..=b'p'])
 }
 
-/// Whether a file can have the name that [`path`] ends with: 1 to 255 bytes, and neither `.` nor `..`, which are
-/// directories. Mooncake lost the keys where none can; they are absent in this layout, and that is no error.
+/// Whether the last component of [`path`] is a possible file name: 1 to 255 bytes, and neither `.` nor `..`. Mooncake could
+/// not store the other keys in the legacy layout, so their absence is no error.
 pub fn fits(storage_key: &[u8]) -> bool {
     (1..=MAX_NAME_BYTES).contains(&storage_key.len()) && storage_key != b"." && storage_key != b".."
 }
@@ -117,7 +117,7 @@ fn hash_bytes(bytes: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// What the released program wrote: storage key, path.
+    /// Storage keys, and the paths at which a released Mooncake wrote them.
     const VECTORS: &[(&[u8], &[u8])] = &[
         (b"default\x00a/b", b"j/p/default_a_b"),
         (b"default\x00plain", b"g/h/default_plain"),

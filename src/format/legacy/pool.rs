@@ -1,10 +1,10 @@
-//! The pool of the offset allocator: `kv_cache.data` has all values, `kv_cache.meta` says which of them are alive.
+//! The pool of Mooncake's offset allocator. `kv_cache.data` has all values, and `kv_cache.meta` lists the live ones.
 //!
-//! A record of the pool is u32 key length, u32 value length, u64 sequence, u32 flags, u32 CRC-32C of all that, the key and the
-//! value; then the key, zeros up to a multiple of 4,096 from its start, and the value. The index is a protobuf message:
-//! field 1 its version, field 2 the allocator's state, field 3 the first sequence that it does not vouch for, field 5 keys that
-//! were evicted. The state is Mooncake's memory as it was: 40 bytes of the allocator, 1,080 of the nodes' lists, and then the
-//! nodes, of 28 bytes each. All numbers are little-endian.
+//! A record has a head: u32 key length, u32 value length, u64 sequence number, u32 flags, and the u32 CRC-32C of those
+//! fields, the key and the value. The key follows, then zeros up to a multiple of 4,096 from the record's start, then the
+//! value. The index is a protobuf message: field 1 is its version, 2 the allocator's state, 3 the first sequence number
+//! that it does not cover, and 5 the evicted keys. The state is a dump of Mooncake's memory: 40 bytes of the allocator,
+//! 1,080 of its free lists, and then its nodes, of 28 bytes for each range. All numbers are little-endian.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -17,37 +17,37 @@ use super::packed::{Packed, Place};
 use super::storage_key::MAX_STORAGE_KEY_BYTES;
 
 const VERSION: u64 = 3;
-/// Before the nodes: base, shift, capacity, allocated bytes and number; then size, nodes, most nodes, free, lists.
+/// The state before the nodes: base, shift, capacity, allocated bytes and count; then size, nodes, most nodes, free, lists.
 const STATE_BYTES: usize = 40 + 20 + 32 + 4 * 256 + 4;
 const NODE_BYTES: usize = 28;
-/// Nodes that are read at once.
+/// How many of the allocator's nodes are read at once.
 const CHUNK: u32 = 16 * 1024;
 const HEAD_BYTES: usize = 24;
-/// What of the head its checksum covers.
+/// How many bytes of a record's head its checksum covers.
 const SUMMED_HEAD_BYTES: usize = 20;
 const HAS_CHECKSUM: u32 = 1;
 const VALUE_ALIGNMENT: u64 = 4096;
 const WINDOW_BYTES: usize = 8192;
 
-/// What the pool's index says of it.
+/// The parsed index of a pool, without the allocator's nodes.
 #[derive(Debug)]
 pub struct PoolIndex {
-    /// Where the nodes are in the index, and how many.
+    /// The offset of the allocator's nodes in the index file, and their number.
     nodes_at: u64,
     nodes: u32,
     base: u64,
     shift: u32,
-    /// The first sequence that came too late for the index.
+    /// The first sequence number that the index does not cover. Records from this number on were written after it.
     end: u64,
     evicted: HashSet<Box<[u8]>>,
 }
 
-/// A stretch of the pool that is allocated.
+/// An allocated range of the pool, which holds one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent(Span);
 
 impl Extent {
-    /// Where it begins.
+    /// The extent's offset in the pool.
     pub fn at(self) -> u64 {
         self.0.offset
     }
@@ -61,7 +61,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     bytes[at..].first_chunk().map_or(0, |found| u64::from_le_bytes(*found))
 }
 
-/// Reads the index of a pool of `pool_bytes`, but for its nodes.
+/// Reads the index of a pool of `pool_bytes` bytes. [`PoolIndex::extents`] reads the allocator's nodes later.
 pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex, Malformed>> {
     let index_bytes = index.metadata()?.len();
     let read = |buf: &mut [u8], at| index.read_at(buf, at);
@@ -89,7 +89,7 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
         let capacity = u64_at(&head, 16);
         let nodes = u32_at(&head, 44);
         let nodes_at = state.offset + STATE_BYTES as u64;
-        // Behind the nodes is a number for each.
+        // The state ends with one u32 for each node.
         if shift >= 32 || state.end() - nodes_at != u64::from(nodes) * (NODE_BYTES as u64 + 4) {
             return Err(Malformed::Cut { at: state.offset }.into());
         }
@@ -102,7 +102,7 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
 }
 
 impl PoolIndex {
-    /// Every stretch that is allocated, a part of the nodes at a time.
+    /// Reads the allocator's nodes in chunks, and yields the allocated extents of each chunk.
     pub fn extents(&self, index: &File) -> impl Iterator<Item = io::Result<Vec<Extent>>> {
         (0..self.nodes).step_by(CHUNK as usize).map(|first| {
             let mut nodes = vec![0; NODE_BYTES * (self.nodes - first).min(CHUNK) as usize];
@@ -117,8 +117,8 @@ impl PoolIndex {
         })
     }
 
-    /// The value of an extent, with its sequence: of two of one key the later counts. `None` for what was evicted, or
-    /// came too late for the index. Where `is_summed` says so all of it is read, and compared with its checksum.
+    /// Reads an extent's record. Returns its sequence number, which is highest for a key's newest record, and its place.
+    /// `None` means evicted, or newer than the index. If `is_summed` returns true, the value's checksum is verified.
     pub fn read_value(
         &self,
         pool: &File,

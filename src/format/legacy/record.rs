@@ -1,8 +1,8 @@
-//! Finding the key and the value in a record's file.
+//! Finds the key and the value in the file of a Mooncake record.
 //!
-//! A record is a protobuf message: field 1 the storage key, field 2 the value, both bytes. The value is found, never
-//! read: it is served where it stands. A file may claim anything: no claim is believed beyond the file's end, nothing
-//! is allocated for one, and the number of fields looked at is bounded.
+//! A record is a protobuf message: field 1 is the storage key, and field 2 the value, both as bytes. The value is only
+//! located, because it is served in place. The file is untrusted: a length beyond its end is refused, memory is allocated
+//! only for a key of bounded length, and the number of fields is bounded too.
 
 use std::fs;
 use std::io;
@@ -16,26 +16,26 @@ use super::storage_key::{MAX_STORAGE_KEY_BYTES, StorageKey};
 pub(super) const KEY_FIELD: u32 = 1;
 /// Number of the field that holds the value.
 pub(super) const VALUE_FIELD: u32 = 2;
-/// Bytes read at once: the key and the value's head of all but unusual records.
+/// How many bytes are read at once. That covers the key and the value's tag and length in all but unusual records.
 const WINDOW_BYTES: usize = 512;
 
-/// What a record's file holds.
+/// The key of a record, and the position of its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The key inside: the one word on whose record this is.
+    /// The key inside the file. It alone, and not the file's path, says whose record this is.
     pub storage_key: StorageKey,
-    /// Where the value is; 0 bytes at the end of the file when it is empty and has no field.
+    /// The value's position. An empty value without a field is 0 bytes at the end of the file.
     pub value: Span,
 }
 
-/// Finds key and value in a file, with reads at positions: the file's own offset stays. One read for what Mooncake
-/// writes, unless the key is long. The outer error is a failing read, which says nothing of the record.
+/// Finds the key and the value in a file, without moving the file's offset. Mooncake's records need one read, unless the
+/// key is long. The outer error is a failed read, which does not mean that the record is invalid.
 pub fn locate(file: &fs::File) -> io::Result<Result<Record, Malformed>> {
     let file_bytes = file.metadata()?.len();
     settle(read_record(&|buf, at| file.read_at(buf, at), file_bytes))
 }
 
-/// The same of bytes in memory.
+/// Like [`locate`], for a record that is in memory.
 pub fn locate_bytes(bytes: &[u8]) -> Result<Record, Malformed> {
     let found = read_record(&|buf, at| Ok(read_memory(bytes, buf, at)), bytes.len() as u64);
     settle(found).expect("memory does not fail")
@@ -74,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// Walks a file that says it has `file_bytes` and holds `bytes`; also how often it was read.
+    /// Parses a file that contains `bytes` but claims the length `file_bytes`. Also returns the number of reads.
     fn walk(bytes: &[u8], file_bytes: u64) -> (Result<Record, Malformed>, u32) {
         let reads = Cell::new(0);
         let read = |buf: &mut [u8], at: u64| {

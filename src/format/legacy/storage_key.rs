@@ -1,15 +1,15 @@
-//! The storage key: how Mooncake spells a tenant and its key as one string, and whose it is.
+//! The *storage key* is the one string in which Mooncake combines a tenant's name and a key.
 //!
-//! `tenant NUL key`; what stands before the *first* NUL is the tenant, so keys may hold NULs. Without a NUL the whole
-//! is a key of tenant `default`, as clients wrote before there were tenants: that tenant's keys have two spellings,
-//! with a path and a digest each.
+//! Its form is `tenant NUL key`. The *first* NUL ends the tenant, so keys may contain NULs. A string without a NUL is a key
+//! of the tenant `default`, as clients wrote it before there were tenants. So that tenant's keys have two spellings, each
+//! with its own path and digest.
 
 use std::fmt;
 
 use crate::key::{DEFAULT_TENANT, Key, MAX_KEY_BYTES, MAX_TENANT_BYTES, Tenant};
 
-/// Longest storage key that is read, in bytes: a key of [`MAX_KEY_BYTES`] under a tenant name of 255 bytes, so that
-/// names which fencefs does not allow can still be told, or mapped to others.
+/// The longest storage key that is read: a key of [`MAX_KEY_BYTES`] under a tenant name of 255 bytes. That is longer than
+/// fencefs allows, so that such tenants can still be reported, or mapped to other names.
 pub const MAX_STORAGE_KEY_BYTES: usize = 255 + 1 + MAX_KEY_BYTES;
 
 /// A storage key: 1 to [`MAX_STORAGE_KEY_BYTES`] bytes of any kind.
@@ -17,7 +17,7 @@ pub const MAX_STORAGE_KEY_BYTES: usize = 255 + 1 + MAX_KEY_BYTES;
 pub struct StorageKey(Box<[u8]>);
 
 impl StorageKey {
-    /// A storage key of these bytes; `None` when there are none, or more than [`MAX_STORAGE_KEY_BYTES`].
+    /// Makes a storage key. Returns `None` if `bytes` is empty or longer than [`MAX_STORAGE_KEY_BYTES`].
     pub fn new(bytes: impl Into<Box<[u8]>>) -> Option<Self> {
         let bytes = bytes.into();
         (1..=MAX_STORAGE_KEY_BYTES).contains(&bytes.len()).then_some(StorageKey(bytes))
@@ -28,8 +28,8 @@ impl StorageKey {
         StorageKey([tenant.as_str().as_bytes(), &[0], key.as_bytes()].concat().into())
     }
 
-    /// The spelling without a tenant, that Mooncake wrote before it had them. Only keys of `default` have it, and of
-    /// those neither the empty one nor one with a NUL.
+    /// The spelling without a tenant, which Mooncake wrote before it had tenants. Returns `None` unless the tenant is
+    /// `default` and the key is not empty and has no NUL.
     pub fn bare(tenant: &Tenant, key: &Key) -> Option<Self> {
         let bytes = key.as_bytes();
         let spelled = tenant.as_str() == DEFAULT_TENANT && !bytes.contains(&0);
@@ -41,7 +41,7 @@ impl StorageKey {
         &self.0
     }
 
-    /// The tenant's name and the key, as they stand there; neither is checked.
+    /// Splits the storage key into the tenant's name and the key, without validating either.
     pub fn parts(&self) -> (&[u8], &[u8]) {
         match self.0.iter().position(|b| *b == 0) {
             Some(nul) => (&self.0[..nul], &self.0[nul + 1..]),
@@ -49,7 +49,7 @@ impl StorageKey {
         }
     }
 
-    /// Whose key it is, in fencefs's terms, or why it can be nobody's.
+    /// Converts the storage key to a tenant and a key of fencefs, or says why fencefs cannot represent it.
     pub fn owner(&self) -> Result<(Tenant, Key), Unowned> {
         let (name, key) = self.parts();
         let tenant = Tenant::new(name)
@@ -65,19 +65,19 @@ impl fmt::Debug for StorageKey {
     }
 }
 
-/// Why a storage key is no key of fencefs.
+/// Why a storage key cannot be converted to a tenant and a key of fencefs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unowned {
-    /// The tenant's name is not allowed here. The record is whole: under another name it could be served.
+    /// fencefs does not allow the tenant's name. The record is intact, and could be served under another name.
     Tenant {
         /// The name as it stands in the storage key.
         name: Box<[u8]>,
-        /// What is wrong with it.
+        /// What is wrong with the name.
         fault: TenantFault,
     },
     /// The key alone is longer than [`MAX_KEY_BYTES`].
     KeyTooLong {
-        /// Its length.
+        /// The key's length.
         bytes: usize,
     },
 }
@@ -98,13 +98,13 @@ impl fmt::Display for Unowned {
 /// What is wrong with a tenant's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TenantFault {
-    /// It is empty: the storage key begins with NUL. Mooncake never writes this; it reads it as `default`.
+    /// The name is empty, because the storage key begins with NUL. Mooncake never writes this, but reads it as `default`.
     Empty,
-    /// It has more than [`MAX_TENANT_BYTES`].
+    /// The name is longer than [`MAX_TENANT_BYTES`].
     TooLong,
-    /// It begins with a dot.
+    /// The name begins with a dot.
     LeadingDot,
-    /// It has a byte that is none of `A-Z a-z 0-9 . _ -`.
+    /// The name has a byte outside `A-Z a-z 0-9 . _ -`.
     Alphabet,
 }
 

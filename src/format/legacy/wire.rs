@@ -1,6 +1,5 @@
 //! The protobuf wire format, as much of it as a record needs: varints, tags, wire types.
 
-/// Most bytes of a varint.
 pub(super) const MAX_VARINT_BYTES: usize = 10;
 /// Wire type: a varint.
 pub(super) const VARINT: u8 = 0;
@@ -17,7 +16,6 @@ pub(super) fn put_field(out: &mut Vec<u8>, field: u32, wire_type: u8, varint: u6
     put_varint(out, varint);
 }
 
-/// Appends a field that holds `bytes`.
 pub(super) fn put_bytes(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
     put_field(out, field, BYTES, bytes.len() as u64);
     out.extend_from_slice(bytes);

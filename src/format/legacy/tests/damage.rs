@@ -15,7 +15,7 @@ fn file(bytes: &[u8]) -> File {
     file
 }
 
-/// What a file with these bytes holds; a file and memory must agree.
+/// Parses a record into its key and value, and asserts that parsing it from a file and from memory agree.
 fn found(bytes: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
     let in_memory = locate_bytes(bytes);
     assert_eq!(locate(&file(bytes)).unwrap(), in_memory);
@@ -94,7 +94,7 @@ fn field_numbers_that_protobuf_does_not_have_are_refused() {
     bad(&[HELLO, &[0; 64]].concat(), Malformed::FieldNumber { at: HELLO.len() as u64 });
     bad(b"\x02\x01k", Malformed::FieldNumber { at: 0 });
     bad(b"\x82\x80\x80\x80\x10\x01k", Malformed::FieldNumber { at: 0 });
-    // Field 1 once only the low 32 bits of its tag are looked at.
+    // This tag would be field 1 if only its low 32 bits were read.
     bad(b"\x8a\x80\x80\x80\x10\x01k", Malformed::FieldNumber { at: 0 });
 }
 
@@ -169,7 +169,7 @@ fn values_over_4_gib_are_found_and_not_read() {
     file.set_len(end - 1).unwrap();
     assert_eq!(locate(&file).unwrap(), Err(Malformed::Cut { at: start.len() as u64 - 6 }));
 
-    // Fields behind the value are found across it.
+    // A field after the value is found by skipping the value.
     file.set_len(end).unwrap();
     file.write_all_at(b"\x0a\x05other", end).unwrap();
     let other = StorageKey::new(&b"other"[..]).unwrap();

@@ -1,5 +1,5 @@
-//! (tests) The directories that the released program wrote, and its paths, for good. `scripts/mooncake-roundtrip` runs
-//! the ignored tests over directories that the program has just written, or is about to read.
+//! (tests) Tests against directories and paths that a released Mooncake wrote. `scripts/mooncake-roundtrip` runs the
+//! ignored tests on directories that Mooncake has just written, or is about to read.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::format::legacy::{FSDIR, LegacyPath, StorageKey};
 use crate::format::legacy::{canonical_path, fits, locate, locate_bytes, path, write};
 
-/// Where the fixtures are; what is in them says the README there.
+/// The directory of the fixtures. Its README describes them.
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("mount-tests/fixtures")
 }
@@ -28,7 +28,7 @@ fn unpack() -> TempDir {
     dir
 }
 
-/// Every file below `dir`: path relative to it, content.
+/// Maps the relative path of every file below `dir` to its content.
 fn files(dir: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut dirs = vec![dir.to_owned()];
     let mut found = BTreeMap::new();
@@ -46,13 +46,12 @@ fn files(dir: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     found
 }
 
-/// One directory of the fixtures.
 fn fsdir(unpacked: &TempDir, name: &str) -> PathBuf {
     unpacked.path().join("mooncake-real").join(name).join(FSDIR)
 }
 
-/// The records below an fsdir: storage key, value. Each is read from its file and from memory, stands where its key
-/// belongs, and is written again to the same bytes.
+/// Maps the storage key of each record below `fsdir` to its value. Asserts that each record parses alike from its file and
+/// from memory, lies at its key's path, and encodes to the same bytes again.
 fn records(fsdir: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut found = BTreeMap::new();
     for (at, bytes) in files(fsdir) {
@@ -82,7 +81,7 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(digit).collect()
 }
 
-/// SHA-256 by the coreutils: no dependency for the sake of one test.
+/// Computes SHA-256 with `sha256sum`, to avoid a dependency for one test.
 fn sha256(dir: &Path, bytes: &[u8]) -> String {
     let file = dir.join("value");
     fs::write(&file, bytes).unwrap();
@@ -147,7 +146,7 @@ fn the_28_paths() {
     }
 }
 
-/// What `scripts/mooncake-roundtrip` gives the codec: a directory, and the values by their storage keys.
+/// The fsdir and the expected values, by storage key, that `scripts/mooncake-roundtrip` passes in the environment.
 fn round_trip() -> (PathBuf, BTreeMap<Vec<u8>, Vec<u8>>) {
     let given = |name| PathBuf::from(env::var_os(name).expect("set by scripts/mooncake-roundtrip"));
     let manifest = fs::read(given("FENCEFS_ROUNDTRIP_MANIFEST")).unwrap();

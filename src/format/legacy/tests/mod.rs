@@ -1,4 +1,4 @@
-//! (tests) The codec against what programs wrote, against every kind of damage, against a second reader.
+//! (tests) Tests the codec with files that Mooncake wrote, with every kind of damage, and against a second parser.
 
 mod damage;
 mod fixtures;

@@ -1,4 +1,4 @@
-//! (tests) Random records and random damage, against a second reader that is written another way.
+//! (tests) Compares the parser with an independent second parser, on random records and random damage.
 
 use crate::format::legacy::{LegacyPath, StorageKey};
 use crate::format::legacy::{canonical_path, fits, head, locate_bytes, path, write};
@@ -10,7 +10,7 @@ impl Random {
         (0..n).map(|_| self.next() as u8).collect()
     }
 
-    /// Bytes that a reader of records is likely to stumble over.
+    /// A random byte among those that are most likely to confuse a protobuf parser.
     fn nasty(&mut self) -> u8 {
         const NASTY: [u8; 12] = [0, 1, 2, 0x0a, 0x12, 0x0b, 0x1a, 0x7f, 0x80, 0x81, 0xfe, 0xff];
         NASTY[self.below(NASTY.len())]
@@ -27,7 +27,7 @@ impl Random {
     }
 }
 
-/// The second reader: whole slices, wide numbers, no positions. `None` for anything that is not a record.
+/// An independent parser, which uses slices and u128 instead of offsets. Returns key and value, or `None` if invalid.
 fn second_reader(bytes: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     fn number(rest: &mut &[u8]) -> Option<u128> {
         let end = rest.iter().take(10).position(|b| b & 0x80 == 0)?;
@@ -71,7 +71,7 @@ fn second_reader(bytes: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     (!key.is_empty() && key.len() <= 3328).then(|| (key.to_vec(), value.to_vec()))
 }
 
-/// The first reader in the second's terms.
+/// Runs the real parser, and returns its result in the form of `second_reader`.
 fn first_reader(bytes: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let record = locate_bytes(bytes).ok()?;
     let start = record.value.offset as usize;
@@ -97,7 +97,7 @@ fn damage_is_never_a_panic_and_never_another_reading() {
     for round in 0..60_000 {
         let (_, _, mut bytes) = numbers.record();
         for _ in 0..=numbers.below(3) {
-            // Half of the damage falls on the few bytes that are not content.
+            // Half of the damage hits the first 8 bytes, where the tags and lengths are.
             let reach = if numbers.below(2) == 0 { bytes.len().min(8) } else { bytes.len() };
             let at = numbers.below(reach.max(1)).min(bytes.len());
             match numbers.below(6) {
