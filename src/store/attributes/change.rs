@@ -12,7 +12,7 @@ use crate::os::{self, Attr, SetTime, XattrMode};
 use crate::store::disk::user_attributes::attributes_of;
 use crate::store::index::{DirAttr, NodeId};
 use crate::store::lifetimes::ttl::{own_ttl, write_own};
-use crate::store::quotas::pins::Counted;
+use crate::store::quotas::pins::CountedPins;
 use crate::store::record_file::{RecordLookup, absent};
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::top_mode::{set_top_mode, top_attr};
@@ -164,7 +164,7 @@ impl AttributeWriter {
             if pinned && !record.pinned {
                 // A retained value adds nothing to the sum of pins and retentions, but it adds to the pins.
                 let is_retained = self.index.lock().retained_until(id).is_some();
-                let counted = if is_retained { Counted::Pins } else { Counted::PinsAndRetentions };
+                let counted = if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
                 let bytes = os::stat(file)?.allocated_bytes();
                 self.quotas.room_to_pin(&tenant_epoch, file, bytes, counted)?;
             }

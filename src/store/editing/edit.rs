@@ -108,10 +108,10 @@ impl ValueEditor {
         &self,
         id: NodeId,
         file: &File,
-        passed: Option<Summed>,
+        streamed_sum: Option<Summed>,
     ) -> Result<()> {
         self.hits.end_read_write(id, file);
-        let ended = self.remove_editor(id, file, passed);
+        let ended = self.remove_editor(id, file, streamed_sum);
         // Release the value's grant (its promised space) only after `remove_editor`. Until that call has run, the
         // tenant's usage does not include everything that was written.
         let mut index = self.index.lock();
@@ -124,7 +124,7 @@ impl ValueEditor {
         ended
     }
 
-    fn remove_editor(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
+    fn remove_editor(&self, id: NodeId, file: &File, streamed_sum: Option<Summed>) -> Result<()> {
         let (left, linked) = {
             let mut index = self.index.lock();
             let linked = index.linked(id).is_ok();
@@ -151,7 +151,7 @@ impl ValueEditor {
             log::debug!("a value lost its pin after its last close: {e}");
         }
         stall!("edit.settle");
-        let finalized = self.finalize_record(id, file, passed);
+        let finalized = self.finalize_record(id, file, streamed_sum);
         if finalized.is_err() {
             self.run_state.invalidate_checkpoint();
         }
@@ -159,9 +159,9 @@ impl ValueEditor {
     }
 
     /// Writes a record's current length and checksum into its metadata, and clears its editing flag.
-    fn finalize_record(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
+    fn finalize_record(&self, id: NodeId, file: &File, streamed_sum: Option<Summed>) -> Result<()> {
         // Compute the checksum before locking the key, or lookups of the key would wait for the read.
-        let sum = passed
+        let sum = streamed_sum
             .filter(|s| s.edits == self.writes.edits_of(id))
             .or_else(|| self.reader.sum_unlocked(id, file));
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
@@ -181,7 +181,7 @@ impl ValueEditor {
             record.editing = false;
             record.payload_bytes = attr.size_bytes;
             record.checksum = match sum {
-                Some(sum) if self.reader.still_holds(id, sum, attr.size_bytes) => Some(sum.value),
+                Some(sum) if self.reader.is_sum_current(id, sum, attr.size_bytes) => Some(sum.value),
                 // The value was edited while its checksum was computed.
                 Some(_) => self.reader.sum_unlocked(id, file).map(|s| s.value),
                 None => None,
@@ -220,7 +220,7 @@ impl ValueEditor {
     pub(crate) fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
         self.writes.note_closed(id);
         self.capacity.keeps_edit(id)?;
-        self.capacity.overgrown(id, os::stat(file)?.allocated_bytes())?;
+        self.capacity.refuse_overgrown(id, os::stat(file)?.allocated_bytes())?;
         self.attributes.check_pin(id, file)
     }
 }

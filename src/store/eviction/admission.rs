@@ -15,7 +15,7 @@ use crate::store::quotas::limit::{Level, Limit};
 
 /// The state of one limit at the moment when a put checks it.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Room {
+pub(in crate::store) struct LimitState {
     pub(in crate::store) level: Level,
     pub(in crate::store) used: u64,
     /// What the put adds, in the limit's unit.
@@ -52,7 +52,7 @@ pub(in crate::store) enum Remedy {
 
 /// The outcome of an eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum End {
+pub(in crate::store) enum EvictionEnd {
     /// Usage is down to the target.
     Enough,
     /// Unevictable keys fill the limit, but the put may exceed it: it is within its reserve, or the keys are retained.
@@ -66,7 +66,7 @@ pub(in crate::store) enum End {
 
 /// What a put does after it has tried a remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Sequel {
+pub(in crate::store) enum AfterEviction {
     LookAgain,
     /// The put goes on without this limit, and the keeper evicts the rest.
     Pass,
@@ -116,7 +116,7 @@ pub(super) fn lacking(used: u64, target: u64, adds: u64, standing: Standing) -> 
     used.saturating_sub(target).max(beside_others.min(adds.saturating_sub(standing.freed)))
 }
 
-impl Room {
+impl LimitState {
     pub(in crate::store) fn is_lacking(&self) -> bool {
         lacking(self.used, self.level.target, self.adds, self.standing) > 0
     }
@@ -141,7 +141,7 @@ impl Room {
 }
 
 /// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
-pub(in crate::store) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool) -> Option<(&Room, Remedy)> {
+pub(in crate::store) fn next_step(rooms: &[LimitState], bytes: u64, has_reserve: bool) -> Option<(&LimitState, Remedy)> {
     for obstacle in Obstacle::FIRMEST_FIRST {
         let mut blocked = rooms.iter().filter(|room| room.missing_bytes(bytes, obstacle) > 0);
         let room = match obstacle {
@@ -165,25 +165,25 @@ pub(in crate::store) fn next_step(rooms: &[Room], bytes: u64, has_reserve: bool)
 
 /// The limit to evict for, after [`next_step`] has chosen `room`. What a tenant frees for its own quota counts for the
 /// store too, so the first limit that lacks room comes first.
-pub(in crate::store) fn level_to_evict_for(rooms: &[Room], room: &Room) -> Level {
+pub(in crate::store) fn level_to_evict_for(rooms: &[LimitState], room: &LimitState) -> Level {
     rooms.iter().find(|room| room.is_lacking()).unwrap_or(room).level
 }
 
 /// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
 /// may also exceed the store's quota within its reserve, and any limit where only retained keys are in its way.
-pub(in crate::store) fn sequel(limit: Limit, end: End) -> Sequel {
+pub(in crate::store) fn after_eviction(limit: Limit, end: EvictionEnd) -> AfterEviction {
     match end {
-        _ if limit.is_of_disk() => Sequel::Pass,
-        End::MayPass => Sequel::Pass,
-        End::Enough | End::TurnOver => Sequel::LookAgain,
-        End::RoomComes => Sequel::Sleep,
-        End::Lacking => Sequel::Refuse,
+        _ if limit.is_of_disk() => AfterEviction::Pass,
+        EvictionEnd::MayPass => AfterEviction::Pass,
+        EvictionEnd::Enough | EvictionEnd::TurnOver => AfterEviction::LookAgain,
+        EvictionEnd::RoomComes => AfterEviction::Sleep,
+        EvictionEnd::Lacking => AfterEviction::Refuse,
     }
 }
 
 /// Whether a put that sleeps under `limit` waits for the deletion of a victim, or for an earlier put, whose failure
 /// would free room.
-pub(in crate::store) fn awaits_another(limit: Limit, rooms: &[Room], is_deleting: bool) -> bool {
+pub(in crate::store) fn awaits_another(limit: Limit, rooms: &[LimitState], is_deleting: bool) -> bool {
     is_deleting || rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0)
 }
 
@@ -226,14 +226,14 @@ mod tests {
         Tally::default().with_obstacles(0, |obstacle| content[..=obstacle as usize].iter().sum())
     }
 
-    fn room(limit: Limit, size: u64, content: Content, bytes: u64) -> Room {
+    fn room(limit: Limit, size: u64, content: Content, bytes: u64) -> LimitState {
         let level = Level { limit, size, target: size.saturating_sub(bytes) };
         let used = content.iter().sum();
         let standing = Standing::default();
-        Room { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
+        LimitState { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
     }
 
-    fn remedy(rooms: &[Room], bytes: u64) -> Option<Remedy> {
+    fn remedy(rooms: &[LimitState], bytes: u64) -> Option<Remedy> {
         next_step(rooms, bytes, false).map(|(_, remedy)| remedy)
     }
 
@@ -264,7 +264,7 @@ mod tests {
                 let exact = room(Limit::Quota, size, content, bytes);
                 let sum = |obstacle| tally(content).unevictable(obstacle);
                 let bounded =
-                    Room { tally: Some(Tally::default().with_obstacles(exact.level.target, sum)), ..exact };
+                    LimitState { tally: Some(Tally::default().with_obstacles(exact.level.target, sum)), ..exact };
                 for (room, has_reserve) in [(exact, false), (bounded, true)] {
                     let decided = next_step(&[room], bytes, has_reserve).map(|(_, remedy)| remedy);
                     assert_eq!(decided, by_trying(content, size, bytes, has_reserve), "{room:?}");
@@ -292,15 +292,15 @@ mod tests {
         for content in contents(2).filter(|content| content.iter().sum::<u64>() > 1) {
             let full = room(Limit::Quota, 2, content, 1);
             let reserve = Some(Reserve { bytes: 1, tally: Tally::default() });
-            assert_eq!(remedy(&[Room { reserve, ..full }], 1), Some(Remedy::Evict));
+            assert_eq!(remedy(&[LimitState { reserve, ..full }], 1), Some(Remedy::Evict));
 
             let mut retained = Tally::default();
             retained.retained = content[0];
             let retained = retained.with_obstacles(0, |obstacle| tally(content).unevictable(obstacle));
-            let decided = remedy(&[Room { tally: Some(retained), ..full }], 1);
+            let decided = remedy(&[LimitState { tally: Some(retained), ..full }], 1);
             assert_eq!(decided, by_trying(content, 2 + content[0], 1, false).or(Some(Remedy::Evict)));
 
-            let lowered = Room { level: Level { target: full.used, ..full.level }, ..full };
+            let lowered = LimitState { level: Level { target: full.used, ..full.level }, ..full };
             assert_eq!(remedy(&[lowered], 2), (content[0] > 0).then_some(Remedy::Refuse));
         }
     }
@@ -310,7 +310,7 @@ mod tests {
         for content in contents(2) {
             for (size, ahead) in (1..=8).flat_map(|size| (1..=3).map(move |ahead| (size, ahead))) {
                 let alone = room(Limit::Quota, size, content, 1);
-                let behind = Room { standing: Standing { ahead, ..alone.standing }, ..alone };
+                let behind = LimitState { standing: Standing { ahead, ..alone.standing }, ..alone };
                 let fits_beside = |bytes| tally(content).unevictable(Obstacle::Passing) + bytes < size;
                 let must_wait = fits_beside(0) && !fits_beside(ahead);
                 let expected = if must_wait { Some(Remedy::Wait) } else { remedy(&[alone], 1) };

@@ -39,7 +39,7 @@ pub(crate) struct Evicting {
     swap_credits: Mutex<BytesByTenant>,
     /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
     departed: Condvar,
-    unfinished: Mutex<watermarks::Unfinished>,
+    unfinished: Mutex<watermarks::UnfinishedEvictions>,
     lifetimes: Arc<Lifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,

@@ -39,7 +39,7 @@
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
 
 use super::Evicting;
-use super::admission::End;
+use super::admission::EvictionEnd;
 use super::relief::RoomFor;
 use super::victims::{Evictor, Victims};
 use crate::at_once::blocks;
@@ -53,7 +53,7 @@ use crate::store::threads::turn::Turn;
 /// The result of [`Evicting::evict_to`].
 pub(in crate::store) struct Evicted {
     pub(in crate::store) keys: u64,
-    pub(in crate::store) end: End,
+    pub(in crate::store) end: EvictionEnd,
     /// The part of the eviction's budget (`Victims::most`) that was not used.
     pub(super) most_left: u64,
 }
@@ -80,7 +80,7 @@ impl Evicting {
         drop(index);
         let level = self.unless_futile(level, RoomFor::Writing);
         let evicted = self.evict_to(level, by);
-        if evicted.end == End::Enough { used.saturating_sub(level.target) } else { evicted.keys }
+        if evicted.end == EvictionEnd::Enough { used.saturating_sub(level.target) } else { evicted.keys }
     }
 
     /// Evicts until the limit's use is down to `level.target`, or nothing more can be evicted.
@@ -105,7 +105,7 @@ impl Evicting {
                     Ok(false) => {}
                     Err(_) => victims.stuck.push(victim.id),
                 },
-                Err(end @ (End::Enough | End::MayPass)) => break end,
+                Err(end @ (EvictionEnd::Enough | EvictionEnd::MayPass)) => break end,
                 Err(end) if by.tenant().is_none() => break end,
                 Err(_) if self.reclaim_directories_for_room(level.limit) => {}
                 Err(end) => {
@@ -113,18 +113,18 @@ impl Evicting {
                     let lacking = by.lacking(&index, level);
                     if lacking == 0 {
                         // Room has just come. The put must check the limit again, since another put may take it.
-                        break End::Enough;
+                        break EvictionEnd::Enough;
                     }
                     let may_pass = level.lacks_only_retained(&index, lacking, by.adds());
-                    break if may_pass { End::MayPass } else { end };
+                    break if may_pass { EvictionEnd::MayPass } else { end };
                 }
             }
             if victims.stuck.len() >= limits::STUCK_VICTIMS {
-                break End::Lacking;
+                break EvictionEnd::Lacking;
             }
             if turn.is_over() {
                 // If every deletion failed, do not ask for another turn, or a broken disk would keep the keeper spinning.
-                break if keys == 0 && !victims.stuck.is_empty() { End::Lacking } else { End::TurnOver };
+                break if keys == 0 && !victims.stuck.is_empty() { EvictionEnd::Lacking } else { EvictionEnd::TurnOver };
             }
         };
         Evicted { keys, end, most_left: victims.most }

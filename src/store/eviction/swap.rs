@@ -9,7 +9,7 @@ use crate::store::index::tenant_entry::Usage;
 use crate::store::quotas::limit::Limit;
 
 /// What one publication may still evict from its tenant's reserve, for one limit.
-pub(super) struct Swap<'a> {
+pub(super) struct ReserveSwap<'a> {
     evicting: &'a Evicting,
     tenant: u32,
     limit: Limit,
@@ -17,11 +17,11 @@ pub(super) struct Swap<'a> {
     left: u64,
 }
 
-impl<'a> Swap<'a> {
+impl<'a> ReserveSwap<'a> {
     /// `short` is by how much the limit is exceeded, with the value.
     pub(super) fn new(evicting: &'a Evicting, tenant: u32, limit: Limit, adds: Usage, short: u64) -> Self {
         let left = match limit {
-            _ if limit.of(adds) == 0 => 0,
+            _ if limit.amount_in(adds) == 0 => 0,
             // The search within a tenant has covered its reserve already.
             Limit::TenantQuota(_) | Limit::OwnerQuota(_) => 0,
             Limit::Quota | Limit::MaxKeys => u64::MAX,
@@ -36,7 +36,7 @@ impl<'a> Swap<'a> {
                 needs.saturating_sub(credit)
             }
         };
-        Swap { evicting, tenant, limit, left }
+        ReserveSwap { evicting, tenant, limit, left }
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -45,7 +45,7 @@ impl<'a> Swap<'a> {
 
     /// Counts an evicted key of `bytes`. What it frees on the disk beyond the need is credited to the tenant's next puts.
     pub(super) fn note_evicted(&mut self, bytes: u64) {
-        let freed = self.limit.of(Usage { bytes, keys: 1 });
+        let freed = self.limit.amount_in(Usage { bytes, keys: 1 });
         if self.limit == Limit::DiskBytes && freed > self.left {
             *self.evicting.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
         }

@@ -10,8 +10,8 @@
 use std::time::Instant;
 
 use super::Evicting;
-use super::admission::{End, lacking};
-use super::swap::Swap;
+use super::admission::{EvictionEnd, lacking};
+use super::swap::ReserveSwap;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::store::index::check::Guard;
@@ -69,7 +69,7 @@ impl Evictor {
     pub(super) fn lacking(self, index: &Index, level: Level) -> u64 {
         let used = level.limit.used(index);
         let standing = level.limit.standing(index, self.place(), used);
-        lacking(used, level.target, level.limit.of(self.adds()), standing)
+        lacking(used, level.target, level.limit.amount_in(self.adds()), standing)
     }
 }
 
@@ -121,7 +121,7 @@ pub(super) struct Victims<'a> {
     pub(super) most: u64,
     /// Whether the evictor still waits for other evictors' victims. It stops once such a wait has timed out.
     is_patient: bool,
-    swap: Option<Swap<'a>>,
+    swap: Option<ReserveSwap<'a>>,
 }
 
 /// The result of one search of the index for a victim.
@@ -133,7 +133,7 @@ enum Choice {
     /// The victims of other evictors free enough.
     Wait,
     Again,
-    NoVictim(End),
+    NoVictim(EvictionEnd),
 }
 
 impl<'a> Victims<'a> {
@@ -147,7 +147,7 @@ impl<'a> Victims<'a> {
 
     /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors, but not
     /// beyond the end of `turn`.
-    pub(super) fn choose(&mut self, turn: Turn) -> Result<Victim<'a>, End> {
+    pub(super) fn choose(&mut self, turn: Turn) -> Result<Victim<'a>, EvictionEnd> {
         let evicting = self.evicting;
         let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_WAIT);
         // An evictor that finds no victim waits only for the keys being deleted now, since new ones may never stop coming.
@@ -156,15 +156,15 @@ impl<'a> Victims<'a> {
             let mut index = evicting.index.lock();
             let lacking = self.by.lacking(&index, self.level);
             if lacking == 0 || self.most == 0 {
-                return Err(End::Enough);
+                return Err(EvictionEnd::Enough);
             }
-            match self.look(&mut index) {
+            match self.find_victim(&mut index) {
                 Choice::Take { id, is_from_reserve } => {
                     return Ok(Victim::claim(evicting, &mut index, id, is_from_reserve, self.by.place()));
                 }
                 Choice::Again => continue,
                 Choice::Wait => {}
-                Choice::NoVictim(End::RoomComes) if self.takes_room_of_later_puts(&mut index, lacking) => {
+                Choice::NoVictim(EvictionEnd::RoomComes) if self.takes_room_of_later_puts(&mut index, lacking) => {
                     continue;
                 }
                 Choice::NoVictim(end) => {
@@ -178,7 +178,7 @@ impl<'a> Victims<'a> {
             }
             let was_woken = Guard::wait_until(&mut index, &evicting.departed, deadline);
             if !was_woken && turn.is_over() {
-                return Err(End::TurnOver);
+                return Err(EvictionEnd::TurnOver);
             }
             self.is_patient &= was_woken;
         }
@@ -193,7 +193,7 @@ impl<'a> Victims<'a> {
             && index.waiting.take_from_later(self.by.place(), account, lacking)
     }
 
-    fn look(&mut self, index: &mut Index) -> Choice {
+    fn find_victim(&mut self, index: &mut Index) -> Choice {
         let limit = self.level.limit;
         let used_by_all = limit.used(index).saturating_add(self.wanted_by_others(index, limit.tenant()));
         if self.is_leaving(index, limit.tenant(), used_by_all.saturating_sub(self.level.target)) {
@@ -203,14 +203,14 @@ impl<'a> Victims<'a> {
         let search = self.evicting.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
             (Search::Nothing, Evictor::Writer { tenant, replaces, .. }) => {
-                self.look_in_reserve(index, Put { tenant, replaces })
+                self.find_victim_in_reserve(index, Put { tenant, replaces })
             }
             _ => self.choice(index, search, false),
         }
     }
 
     /// Looks among the keys that the writer's own reserve protects.
-    fn look_in_reserve(&mut self, index: &mut Index, put: Put) -> Choice {
+    fn find_victim_in_reserve(&mut self, index: &mut Index, put: Put) -> Choice {
         let level = self.level;
         let adds = self.by.adds();
         let spares_reserve = match level.limit {
@@ -219,15 +219,15 @@ impl<'a> Victims<'a> {
             _ => false,
         };
         if spares_reserve {
-            return Choice::NoVictim(End::MayPass);
+            return Choice::NoVictim(EvictionEnd::MayPass);
         }
         let short = level.limit.used(index).saturating_sub(level.size);
-        let new = || Swap::new(self.evicting, put.tenant, level.limit, adds, short);
+        let new = || ReserveSwap::new(self.evicting, put.tenant, level.limit, adds, short);
         if !self.swap.get_or_insert_with(new).is_due() {
             return self.choice(index, Search::Nothing, true);
         }
         // Keys in a reserve are evicted only for the room that its own tenant's puts want.
-        let wanted = level.limit.of(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
+        let wanted = level.limit.amount_in(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
         if self.is_leaving(index, Some(put.tenant), wanted) {
             return Choice::Wait;
         }
@@ -238,19 +238,19 @@ impl<'a> Victims<'a> {
     /// What the other waiting puts of a tenant, or of the store, will add to the limit's use.
     fn wanted_by_others(&self, index: &Index, tenant: Option<u32>) -> u64 {
         let limit = self.level.limit;
-        limit.of(index.waiting.wanted(tenant)).saturating_sub(limit.of(self.by.adds()))
+        limit.amount_in(index.waiting.wanted(tenant)).saturating_sub(limit.amount_in(self.by.adds()))
     }
 
     /// Returns whether the evictions under way in a tenant, or in the store, can be counted on to free `amount`.
     fn is_leaving(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
-        self.is_patient && self.level.limit.of(index.leaving(tenant)) >= amount.max(1)
+        self.is_patient && self.level.limit.amount_in(index.leaving(tenant)) >= amount.max(1)
     }
 
     fn choice(&self, index: &Index, search: Search, is_from_reserve: bool) -> Choice {
         match search {
             Search::Found(id) => Choice::Take { id, is_from_reserve },
             Search::Again => Choice::Again,
-            Search::Nothing if self.is_behind_other_puts(index) => Choice::NoVictim(End::RoomComes),
+            Search::Nothing if self.is_behind_other_puts(index) => Choice::NoVictim(EvictionEnd::RoomComes),
             Search::Nothing => Choice::NoVictim(self.evicting.end_without_victim(index, self.level.limit)),
         }
     }
@@ -265,13 +265,13 @@ impl<'a> Victims<'a> {
         if let Some(swap) = self.swap.as_mut().filter(|_| victim.is_from_reserve) {
             swap.note_evicted(victim.bytes);
         }
-        self.most = self.most.saturating_sub(self.level.limit.of(Usage { bytes: victim.bytes, keys: 1 }));
+        self.most = self.most.saturating_sub(self.level.limit.amount_in(Usage { bytes: victim.bytes, keys: 1 }));
     }
 }
 
 impl Evicting {
-    fn end_without_victim(&self, index: &Index, limit: Limit) -> End {
-        if self.meter.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
+    fn end_without_victim(&self, index: &Index, limit: Limit) -> EvictionEnd {
+        if self.meter.is_room_coming(index, limit) { EvictionEnd::RoomComes } else { EvictionEnd::Lacking }
     }
 
     /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
@@ -282,7 +282,7 @@ impl Evicting {
         put: Put,
         bytes: u64,
         used_before: u64,
-    ) -> Result<Vec<NodeId>, End> {
+    ) -> Result<Vec<NodeId>, EvictionEnd> {
         let mut chosen = Vec::new();
         let mut victims = Vec::new();
         let is_surplus = |index: &Index, id| {
@@ -306,7 +306,7 @@ impl Evicting {
                 Search::Again if may_block("a long search").is_err() => break,
                 Search::Again => {}
                 // Another thread may have evicted the surplus meanwhile.
-                Search::Nothing if Limit::Quota.used(&index) != used_before => return Err(End::RoomComes),
+                Search::Nothing if Limit::Quota.used(&index) != used_before => return Err(EvictionEnd::RoomComes),
                 Search::Nothing => return Err(self.end_without_victim(&index, Limit::Quota)),
             }
         }
@@ -357,7 +357,7 @@ impl Evicting {
         // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
         // newest value, and for a tenant's own quota also that tenant's reserve and its last key.
         let leaving = index.leaving(level.limit.tenant());
-        let staying = level.limit.stored(index).saturating_sub(level.limit.of(leaving));
+        let staying = level.limit.stored(index).saturating_sub(level.limit.amount_in(leaving));
         let is_ahead = by == Evictor::Keeper && staying <= level.size;
         let protect = match by {
             Evictor::Writer { replaces, .. } => replaces,
@@ -379,7 +379,7 @@ impl Evicting {
             };
         }
         while let Some(&payer) = payers.last() {
-            let paid = level.limit.of(index.leaving(Some(payer)));
+            let paid = level.limit.amount_in(index.leaving(Some(payer)));
             if index
                 .tenants
                 .get(payer as usize)

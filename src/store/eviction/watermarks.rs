@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use super::Evicting;
-use super::admission::End;
+use super::admission::EvictionEnd;
 use super::relief::RoomFor;
 use super::victims::Evictor;
 use crate::store::disk::free_space::room_to_grow;
@@ -15,30 +15,30 @@ use crate::store::threads::turn::Turn;
 
 /// The background eviction that the keeper's next round continues.
 #[derive(Default)]
-pub(super) struct Unfinished {
+pub(super) struct UnfinishedEvictions {
     /// The most that each unfinished eviction may still free.
     evictions: HashMap<Limit, u64>,
     /// The position in the list of the tenants' limits at which the next round starts.
     first_tenant: usize,
 }
 
-tables!(Unfinished { evictions });
+tables!(UnfinishedEvictions { evictions });
 
 impl Evicting {
     /// Brings each limit that is above its high watermark down to the low one, however long that takes.
-    pub(in crate::store) fn keep(&self) {
-        self.keep_in_turns(Turn::endless());
+    pub(in crate::store) fn evict_to_watermarks(&self) {
+        self.evict_in_background(Turn::endless());
     }
 
     /// One round of background eviction. The tenants' limits share `turn`, and each limit of the store gets another.
     /// Returns whether work is left.
-    pub(in crate::store) fn keep_in_turns(&self, turn: Turn) -> bool {
+    pub(in crate::store) fn evict_in_background(&self, turn: Turn) -> bool {
         let mut unfinished = std::mem::take(&mut *self.unfinished.lock());
-        let has_skipped_tenants = self.keep_tenants(&mut unfinished, turn);
+        let has_skipped_tenants = self.evict_for_tenants(&mut unfinished, turn);
         for limit in [Limit::Quota, Limit::MaxKeys] {
-            self.keep_within(limit, 0, &mut unfinished, turn.again());
+            self.evict_for_limit(limit, 0, &mut unfinished, turn.again());
         }
-        self.keep_disk(&mut unfinished, turn);
+        self.evict_for_disk(&mut unfinished, turn);
         self.disk.spare().refill();
         let is_work_left = has_skipped_tenants || !unfinished.evictions.is_empty();
         *self.unfinished.lock() = unfinished;
@@ -46,12 +46,12 @@ impl Evicting {
     }
 
     /// Evicts for the tenants' limits in rotation. Returns whether the turn has ended before the last of them.
-    fn keep_tenants(&self, unfinished: &mut Unfinished, turn: Turn) -> bool {
+    fn evict_for_tenants(&self, unfinished: &mut UnfinishedEvictions, turn: Turn) -> bool {
         let limits = self.limits_of_tenants();
         unfinished.evictions.retain(|limit, _| limit.tenant().is_none() || limits.contains(limit));
         let first = std::mem::take(&mut unfinished.first_tenant);
         for at in (first..first + limits.len()).map(|at| at % limits.len()) {
-            if self.keep_within(limits[at], 0, unfinished, turn) > 0 && turn.is_over() {
+            if self.evict_for_limit(limits[at], 0, unfinished, turn) > 0 && turn.is_over() {
                 unfinished.first_tenant = at + 1;
                 return true;
             }
@@ -70,7 +70,7 @@ impl Evicting {
         limits
     }
 
-    fn keep_disk(&self, unfinished: &mut Unfinished, turn: Turn) {
+    fn evict_for_disk(&self, unfinished: &mut UnfinishedEvictions, turn: Turn) {
         let stored = Limit::DiskBytes.stored(&self.index.lock());
         let Ok(space) = self.quotas.sample_disk(stored - percent(stored, self.settings.quota.high_percent))
         else {
@@ -81,8 +81,8 @@ impl Evicting {
         // and those need no room to grow.
         let written = if self.writes.staged_bytes() > 0 { self.meter.written_bytes() } else { 0 };
         let ahead = room_to_grow(&space, written);
-        let mut evicted = self.keep_within(Limit::DiskBytes, ahead, unfinished, turn.again());
-        evicted += self.keep_within(Limit::Inodes, 0, unfinished, turn.again());
+        let mut evicted = self.evict_for_limit(Limit::DiskBytes, ahead, unfinished, turn.again());
+        evicted += self.evict_for_limit(Limit::Inodes, 0, unfinished, turn.again());
         if evicted > 0 {
             // The next round would otherwise evict for the same shortage again.
             self.disk.let_xfs_free_blocks();
@@ -91,7 +91,7 @@ impl Evicting {
 
     /// Begins or continues the eviction for one limit, and returns the number of keys evicted. The limit is first
     /// reduced by `ahead`, which stays free for values that are still growing.
-    fn keep_within(&self, limit: Limit, ahead: u64, unfinished: &mut Unfinished, turn: Turn) -> u64 {
+    fn evict_for_limit(&self, limit: Limit, ahead: u64, unfinished: &mut UnfinishedEvictions, turn: Turn) -> u64 {
         let left = unfinished.evictions.remove(&limit);
         let index = self.index.lock();
         let size = self.quotas.level(&index, limit).size.saturating_sub(ahead);
@@ -102,7 +102,7 @@ impl Evicting {
         }
         drop(index);
         let evicted = self.evict_in_turn(self.unless_futile(level, RoomFor::Writing), Evictor::Keeper, turn);
-        if evicted.end == End::TurnOver {
+        if evicted.end == EvictionEnd::TurnOver {
             unfinished.evictions.insert(limit, evicted.most_left);
         }
         evicted.keys

@@ -283,10 +283,10 @@ impl Import<'_> {
                 }
             }
         }
-        self.importer.quotas.fits_beside_all(None, all).map_err(no_room)?;
+        self.importer.quotas.check_below_watermarks(None, all).map_err(no_room)?;
         for (tenant, usage) in tenants {
             if let Ok(tenant_epoch) = self.importer.records.tenant_epoch(&tenant) {
-                self.importer.quotas.fits_beside_all(Some(&tenant_epoch), usage).map_err(no_room)?;
+                self.importer.quotas.check_below_watermarks(Some(&tenant_epoch), usage).map_err(no_room)?;
             }
         }
         Ok(())
@@ -329,7 +329,7 @@ impl Import<'_> {
                 if walker.is_over() {
                     return Ok(());
                 }
-                self.import_row(row).map_err(|e| e.context(format!("cannot import {}", self.shown(row))))?;
+                self.import_row(row).map_err(|e| e.context(format!("cannot import {}", self.display_path(row))))?;
             }
             walker.found(chunk.len() as u64);
             Ok(())
@@ -374,7 +374,7 @@ impl Import<'_> {
         }
         let tenant_epoch = self.importer.records.tenant_epoch(&tenant)?;
         let more = Usage { bytes: allocated(found.value.bytes), keys: u64::from(existing.is_none()) };
-        self.importer.quotas.fits_beside_all(Some(&tenant_epoch), more).map_err(no_room)?;
+        self.importer.quotas.check_below_watermarks(Some(&tenant_epoch), more).map_err(no_room)?;
         let (parent, name) = self.importer.tree.place_of_key(&tenant, &key)?;
         let owner = owner_of_copy(&self.importer.disk, &found.attr);
         let mut staged = self.importer.writer.stage(parent, &name, RecordKind::File, owner)?;
@@ -409,7 +409,7 @@ impl Import<'_> {
         self.tree.path_of(row.layout, &row.storage_key)
     }
 
-    fn shown(&self, row: &ImportRow) -> String {
+    fn display_path(&self, row: &ImportRow) -> String {
         self.tree.display_path(&self.path(row))
     }
 

@@ -23,7 +23,7 @@ pub(super) struct MemoryWatch {
 
 impl MemoryWatch {
     /// Measures the daemon's memory and warns if needed. It reads no file unless the number of keys has grown.
-    pub(super) fn look(&mut self, keeper: &Keeper) {
+    pub(super) fn check(&mut self, keeper: &Keeper) {
         let usage = keeper.index.lock().charged();
         if usage.keys < self.due_at_keys.max(FEWEST_KEYS) {
             return;

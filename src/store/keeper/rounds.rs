@@ -45,19 +45,19 @@ impl Keeper {
                 if Instant::now() >= directories_due {
                     keeper.quotas.follow_disk_size();
                     keeper.tenants.retry_misfits();
-                    memory.look(&keeper);
+                    memory.check(&keeper);
                     is_work_left = keeper.evicting.reclaim_directories(Turn::begin());
                     if !is_work_left {
                         directories_due = Instant::now() + limits::DIRECTORY_POLL;
                     }
                 }
                 is_work_left |= keeper.records.probe_deleted_in_turn(Turn::begin());
-                is_work_left |= keeper.evicting.keep_in_turns(Turn::begin());
+                is_work_left |= keeper.evicting.evict_in_background(Turn::begin());
                 keeper.mover.advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::begin());
                 keeper.disk.shards().close_when_due(Instant::now());
                 keeper.disk.drop_ready_files(false);
                 keeper.recovery.save_order_when_due();
-                keeper.survivors.look_at_open_files_when_due();
+                keeper.survivors.poll_open_files_when_due();
                 keeper.verify_idle_tenants_when_due();
                 let poll = if keeper.writes.are_active() { limits::STAGED_POLL } else { limits::IDLE_POLL };
                 pause = if is_work_left { Duration::ZERO } else { next_round.min(poll) };

@@ -58,7 +58,7 @@ impl Lifecycle {
     pub(crate) fn close(&self) -> Result<()> {
         self.stop_keeper();
         self.disk.drop_ready_files(true);
-        self.survivors.end_looks();
+        self.survivors.end_polls();
         self.disk_check.drop_damaged_values()?;
         self.mover.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
         if !self.meter.recount_waiting() {

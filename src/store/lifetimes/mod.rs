@@ -45,7 +45,7 @@ impl Lifetimes {
         meter: &Arc<SpaceMeter>,
     ) -> Result<Self> {
         Ok(Lifetimes {
-            ttls: ttl::Ttls::of(base.disk.data())?,
+            ttls: ttl::Ttls::read(base.disk.data())?,
             has_had_retentions: AtomicBool::new(
                 os::xattr_get(base.disk.data(), retention::MARK_XATTR, 8)?.is_some(),
             ),

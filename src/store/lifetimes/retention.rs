@@ -22,7 +22,7 @@ use crate::store::index::retentions::Until;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, NodeId};
 use crate::store::quotas::limit::{Level, Limit, percent};
-use crate::store::quotas::pins::Counted;
+use crate::store::quotas::pins::CountedPins;
 use crate::store::threads::turn::Turn;
 
 /// The attribute of a record that holds the end of its retention, in decimal seconds since 1970.
@@ -135,7 +135,7 @@ impl Lifetimes {
         Usage {
             bytes: self
                 .quotas
-                .most_pinned(index, number, Counted::PinsAndRetentions)
+                .most_pinned(index, number, CountedPins::PinsAndRetentions)
                 .min(in_store)
                 .min(in_tenant),
             keys: percent(unreserved as u64, most_percent).saturating_sub(others_keys) / 2,
@@ -197,7 +197,7 @@ impl Level {
     /// How much a put that `adds` this usage and lacks `lacking` must free until only retained keys are in its way.
     pub(in crate::store) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
-        let excess = self.limit.used(index).saturating_add(self.limit.of(adds)).saturating_sub(self.size);
+        let excess = self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
         lacking.max(excess).saturating_sub(index.retained_of(self.limit))
     }
 }
@@ -209,6 +209,6 @@ impl Index {
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;
         }
-        limit.of(self.retentions.usage(limit.tenant()))
+        limit.amount_in(self.retentions.usage(limit.tenant()))
     }
 }

@@ -67,7 +67,7 @@ struct Round {
 }
 
 impl Ttls {
-    pub(in crate::store) fn of(data: &Dir) -> Result<Ttls> {
+    pub(in crate::store) fn read(data: &Dir) -> Result<Ttls> {
         let own = os::xattr_get(data, OWN_MARK_XATTR, 8)?.is_some();
         // No scan for deadlines is under way yet. The first one is started after recovery.
         let round = Mutex::new(Round { number: 0, at: Slot::MAX });

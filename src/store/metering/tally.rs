@@ -53,7 +53,7 @@ pub(in crate::store) struct Tally {
 
 impl Tally {
     /// The tally from the index's totals alone, without a put's obstacles. Without a `writer`, all reserves count.
-    pub(in crate::store) fn of(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
+    pub(in crate::store) fn from_totals(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
         let with_retained = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
             None => index.pinned_bytes,
@@ -77,19 +77,19 @@ impl Tally {
         for obstacle in Obstacle::FIRMEST_FIRST.into_iter().rev() {
             let bytes = harmless.unwrap_or_else(|| unevictable(obstacle));
             harmless = (bytes <= harmless_bytes).then_some(bytes);
-            self.in_the_way[obstacle as usize] = bytes.saturating_sub(self.lasting() + self.retained);
+            self.in_the_way[obstacle as usize] = bytes.saturating_sub(self.pins_and_reserves() + self.retained);
         }
         self
     }
 
     /// The bytes that no put may evict or exceed the quota for: permanent pins and other tenants' reserves.
-    pub(in crate::store) fn lasting(&self) -> u64 {
+    pub(in crate::store) fn pins_and_reserves(&self) -> u64 {
         self.pinned + self.reserves
     }
 
     /// The bytes that stay because of `obstacle` or a firmer one.
     pub(in crate::store) fn unevictable(&self, obstacle: Obstacle) -> u64 {
-        (self.lasting() + self.retained).saturating_add(self.in_the_way[obstacle as usize])
+        (self.pins_and_reserves() + self.retained).saturating_add(self.in_the_way[obstacle as usize])
     }
 }
 
@@ -109,14 +109,14 @@ impl SpaceMeter {
         put: Put,
         harmless_bytes: u64,
     ) -> Tally {
-        Tally::of(index, limit, Some(put.tenant))
+        Tally::from_totals(index, limit, Some(put.tenant))
             .with_obstacles(harmless_bytes, |obstacle| self.unevictable_bytes(index, limit, put, obstacle))
     }
 
     /// The most bytes that one value can allocate: the quota less the permanent pins, or a reserve's room if larger.
     pub(in crate::store) fn largest_value_bytes(&self) -> u64 {
         let index = self.index.lock();
-        let pinned = |limit| Tally::of(&index, limit, None).pinned;
+        let pinned = |limit| Tally::from_totals(&index, limit, None).pinned;
         if pinned(Limit::Quota) == 0 {
             return self.quotas.quota_bytes();
         }
@@ -241,7 +241,7 @@ impl Index {
     /// The most that eviction can free on the disk: the bytes outside all pins, reserves and open files.
     pub(in crate::store) fn evictable_disk_bytes(&self) -> u64 {
         let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden(*id));
-        let mut kept_bytes = Tally::of(self, Limit::Quota, None).unevictable(Obstacle::Protected);
+        let mut kept_bytes = Tally::from_totals(self, Limit::Quota, None).unevictable(Obstacle::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
             let Some(tenant) = self.tenants.get(number as usize) else { continue };
             kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.held_bytes());
@@ -254,7 +254,7 @@ impl Index {
     pub(in crate::store) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
         let node = self.linked(id).ok()?;
         let own = if self.is_pinned_for_ever(id) { node.blocks * 512 } else { 0 };
-        Some(quota_bytes.saturating_sub(Tally::of(self, Limit::Quota, Some(node.tenant)).lasting() - own))
+        Some(quota_bytes.saturating_sub(Tally::from_totals(self, Limit::Quota, Some(node.tenant)).pins_and_reserves() - own))
     }
 
     /// The most bytes that a value may allocate when it is edited in place. The result is never less than its current

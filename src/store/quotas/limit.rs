@@ -27,7 +27,7 @@ use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::{Account, Place, Standing};
 
 /// Room reserved for closed but unpublished values cannot be evicted, so it may take at most 1/16 of any limit.
-pub(super) const HELD_SHARE: u64 = 16;
+pub(super) const RESERVED_SHARE: u64 = 16;
 
 /// Something that the store can run out of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -83,7 +83,7 @@ impl Limit {
     }
 
     /// Picks from `usage` the number that this limit restricts: keys or bytes.
-    pub(in crate::store) fn of(self, usage: Usage) -> u64 {
+    pub(in crate::store) fn amount_in(self, usage: Usage) -> u64 {
         if self.counts_keys() { usage.keys } else { usage.bytes }
     }
 
@@ -94,9 +94,9 @@ impl Limit {
                 index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
             }
             _ if self.is_of_disk() && index.attached.elsewhere => {
-                self.of(index.charged()).saturating_sub(self.of(index.attached.served))
+                self.amount_in(index.charged()).saturating_sub(self.amount_in(index.attached.served))
             }
-            _ => self.of(index.charged()),
+            _ => self.amount_in(index.charged()),
         }
     }
 
@@ -107,7 +107,7 @@ impl Limit {
             Limit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
                 index.promised_to(number)
             }
-            Limit::Quota | Limit::MaxKeys => self.of(index.promised()),
+            Limit::Quota | Limit::MaxKeys => self.amount_in(index.promised()),
             _ => self.stored(index),
         }
     }
@@ -116,7 +116,7 @@ impl Limit {
     pub(in crate::store) fn reserved(self, index: &Index) -> u64 {
         match self.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
-            None => self.of(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
+            None => self.amount_in(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
         }
     }
 

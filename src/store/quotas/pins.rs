@@ -83,17 +83,17 @@ use crate::store::index::{Index, NodeId};
 
 /// What counts against the limit on pins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Counted {
+pub(in crate::store) enum CountedPins {
     /// Only the pins without an end. Writes are checked in this way, because a retention must never make a write fail.
     Pins,
     PinsAndRetentions,
 }
 
-impl Counted {
+impl CountedPins {
     /// The counted bytes of a tenant, or for `None` of the store.
     pub(super) fn bytes(self, index: &Index, tenant: Option<u32>) -> u64 {
         let pinned = tenant.map_or(index.pinned_bytes, |number| index.tenants[number as usize].pinned_bytes);
-        if self == Counted::Pins { pinned - index.retentions.usage(tenant).bytes } else { pinned }
+        if self == CountedPins::Pins { pinned - index.retentions.usage(tenant).bytes } else { pinned }
     }
 }
 
@@ -104,7 +104,7 @@ impl Quotas {
         tenant_epoch: &TenantEpoch,
         file: &File,
         more_bytes: u64,
-        counted: Counted,
+        counted: CountedPins,
     ) -> Result<()> {
         self.room_to_pin_for(tenant_epoch, os::stat(file)?.uid, more_bytes, counted)
     }
@@ -116,7 +116,7 @@ impl Quotas {
         tenant_epoch: &TenantEpoch,
         owner: u32,
         more_bytes: u64,
-        counted: Counted,
+        counted: CountedPins,
     ) -> Result<()> {
         if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
@@ -141,7 +141,7 @@ impl Quotas {
 
     /// The limit on a tenant's pins: half of what other tenants' pins leave of the store's quota, or nine tenths if it is the
     /// only tenant.
-    pub(in crate::store) fn most_pinned(&self, index: &Index, number: u32, counted: Counted) -> u64 {
+    pub(in crate::store) fn most_pinned(&self, index: &Index, number: u32, counted: CountedPins) -> u64 {
         let is_other = |t: &TenantEntry| {
             t.live
                 && t.home.number != number
@@ -173,6 +173,6 @@ impl Quotas {
             };
             (Arc::clone(&index.tenants[node.tenant as usize].home), node.blocks * 512)
         };
-        self.room_to_pin_for(&tenant_epoch, owner, bytes.saturating_sub(pinned_bytes), Counted::Pins)
+        self.room_to_pin_for(&tenant_epoch, owner, bytes.saturating_sub(pinned_bytes), CountedPins::Pins)
     }
 }

@@ -41,23 +41,23 @@ impl<'a> Reservation<'a> {
         Reservation { lock, tenant, bytes, keys }
     }
 
-    /// Keeps the room reserved until [`HeldRoom::end`].
-    pub(in crate::store) fn hold(self) -> HeldRoom {
+    /// Keeps the room reserved until [`ReservedRoom::end`].
+    pub(in crate::store) fn into_reserved_room(self) -> ReservedRoom {
         let reservation = std::mem::ManuallyDrop::new(self);
-        HeldRoom { tenant: reservation.tenant, bytes: reservation.bytes, keys: reservation.keys }
+        ReservedRoom { tenant: reservation.tenant, bytes: reservation.bytes, keys: reservation.keys }
     }
 }
 
 /// A reservation that a staged value keeps until the index counts the value.
 #[derive(Debug)]
 #[must_use]
-pub(in crate::store) struct HeldRoom {
+pub(in crate::store) struct ReservedRoom {
     tenant: u32,
     bytes: u64,
     keys: u64,
 }
 
-impl HeldRoom {
+impl ReservedRoom {
     pub(in crate::store) fn covers(&self, needs: SpaceRequest) -> bool {
         needs.bytes <= self.bytes
     }
@@ -72,7 +72,7 @@ impl HeldRoom {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        HeldRoom { tenant: self.tenant, bytes: self.bytes, keys: self.keys }.end(&mut self.lock.lock());
+        ReservedRoom { tenant: self.tenant, bytes: self.bytes, keys: self.keys }.end(&mut self.lock.lock());
     }
 }
 
@@ -100,7 +100,7 @@ impl Quotas {
     }
 
     /// Ends a staged value's reservation.
-    pub(in crate::store) fn release(&self, room: HeldRoom) {
+    pub(in crate::store) fn release(&self, room: ReservedRoom) {
         room.end(&mut self.index.lock());
     }
 }

@@ -1,7 +1,7 @@
 //! Compares the usage with the limits, without reserving or evicting anything.
 
 use super::Quotas;
-use super::limit::{HELD_SHARE, Limit};
+use super::limit::{RESERVED_SHARE, Limit};
 use super::reservation::SpaceRequest;
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -12,11 +12,11 @@ use crate::store::index::tenant_entry::Usage;
 
 impl Quotas {
     /// Returns whether a closed value may keep a reservation: all reservations must stay a small part of each limit.
-    pub(in crate::store) fn may_hold(&self, tenant_epoch: &TenantEpoch, needs: SpaceRequest) -> bool {
+    pub(in crate::store) fn may_keep_reserved(&self, tenant_epoch: &TenantEpoch, needs: SpaceRequest) -> bool {
         let index = self.index.lock();
         let reserved = Usage { bytes: index.reserved_bytes + needs.bytes, keys: index.reserved_keys + 1 };
         let levels = self.levels(&index, tenant_epoch.number);
-        levels.iter().all(|level| level.limit.of(reserved) <= level.size / HELD_SHARE)
+        levels.iter().all(|level| level.limit.amount_in(reserved) <= level.size / RESERVED_SHARE)
     }
 
     /// Returns whether keys would have to be evicted, for the store's quota or `--max-keys`, before another `bytes` can
@@ -26,12 +26,12 @@ impl Quotas {
         let adds = Usage { bytes, keys: 1 };
         [Limit::Quota, Limit::MaxKeys]
             .into_iter()
-            .any(|limit| limit.used(&index).saturating_add(limit.of(adds)) > self.level(&index, limit).size)
+            .any(|limit| limit.used(&index).saturating_add(limit.amount_in(adds)) > self.level(&index, limit).size)
     }
 
     /// Fails if adding `more` would take the store, or the given tenant, above a high watermark. Imports use this check,
     /// because they must not cause evictions.
-    pub(in crate::store) fn fits_beside_all(
+    pub(in crate::store) fn check_below_watermarks(
         &self,
         tenant_epoch: Option<&TenantEpoch>,
         more: Usage,
@@ -39,7 +39,7 @@ impl Quotas {
         self.sample_disk(0)?;
         let index = self.index.lock();
         for level in self.levels(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
-            let more = level.limit.of(more);
+            let more = level.limit.amount_in(more);
             let used = level.limit.used(&index);
             let high = self.high_watermark(&index, level);
             if used.saturating_add(more) <= high {

@@ -48,7 +48,7 @@ impl ValueReader {
 
     /// Returns whether a checksum that was computed without the key's lock is still current. Call it under
     /// the lock.
-    pub(in crate::store) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
+    pub(in crate::store) fn is_sum_current(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
         sum.edits == self.writes.edits_of(id) && sum.size_bytes == size_bytes
     }
 

@@ -26,7 +26,7 @@ const MOST_LOGGED_REJECTIONS: u64 = 100;
 
 /// The result of scanning the attached directory, not yet in the index.
 #[derive(Default)]
-pub(in crate::store) struct Scanned {
+pub(in crate::store) struct AttachedScan {
     batches: BTreeMap<Tenant, Batch>,
     /// The usage of tenants that are being removed, by tenant number. Their keys are counted but get no nodes.
     hidden: BTreeMap<u32, Usage>,
@@ -38,7 +38,7 @@ pub(in crate::store) struct Scanned {
     packed: BTreeMap<Pack, BTreeSet<u64>>,
 }
 
-impl Scanned {
+impl AttachedScan {
     /// Takes the scanned records as sorted batches, ready to load into the index.
     pub(in crate::store) fn take_batches(&mut self) -> Vec<Batch> {
         let mut batches: Vec<Batch> = std::mem::take(&mut self.batches).into_values().collect();
@@ -51,7 +51,7 @@ struct Scan<'a> {
     recovery: &'a Recovery,
     attached: &'a Attached,
     saved_rank: &'a (dyn Fn(Digest) -> SavedRank + Sync),
-    found: Mutex<Scanned>,
+    found: Mutex<AttachedScan>,
 }
 
 impl Recovery {
@@ -61,8 +61,8 @@ impl Recovery {
         &self,
         saved_rank: &(dyn Fn(Digest) -> SavedRank + Sync),
         progress: &mut dyn FnMut(&str, u64),
-    ) -> Result<Scanned> {
-        let Some(attached) = self.records.attached() else { return Ok(Scanned::default()) };
+    ) -> Result<AttachedScan> {
+        let Some(attached) = self.records.attached() else { return Ok(AttachedScan::default()) };
         attached.empty_staging()?;
         let scan = Scan { recovery: self, attached, saved_rank, found: Mutex::default() };
         let step = LongStep::begin(Phase::ReadingLegacy);
@@ -93,7 +93,7 @@ impl Recovery {
     /// the canonical layout, deletes the file in the legacy layout. Other duplicates have a different storage key that
     /// maps to the same fencefs key, so Mooncake sees them as separate records. They stay on disk, and count as usage,
     /// as long as the fencefs key exists.
-    fn retire_duplicates(&self, attached: &Attached, found: &mut Scanned) -> Result<()> {
+    fn retire_duplicates(&self, attached: &Attached, found: &mut AttachedScan) -> Result<()> {
         for duplicate in std::mem::take(&mut found.duplicates) {
             let canonical = duplicate.layout == Layout::Legacy
                 && attached.tree.open_record(Layout::Canonical, &duplicate.storage_key)?.is_some();
@@ -109,7 +109,7 @@ impl Recovery {
 
     /// Counts as usage the scanned files that take disk space but have no node in the index: duplicates, and files of
     /// tenants that are being removed.
-    pub(in crate::store) fn count_scanned(&self, found: Scanned) -> Result<()> {
+    pub(in crate::store) fn count_scanned(&self, found: AttachedScan) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         for (number, usage) in found.hidden {
             self.index.lock().count_hidden(number, usage);

@@ -29,7 +29,7 @@ const RELEASES: usize = 32;
 
 /// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_RANK`, so that the
 /// record sorts after every record that has a position in the saved eviction order.
-fn changed(attr: &Attr) -> u64 {
+fn ctime_rank(attr: &Attr) -> u64 {
     let sec = u64::try_from(attr.ctime.sec).unwrap_or(0);
     sec.saturating_mul(1_000_000_000).saturating_add(attr.ctime.nsec.into()).max(NO_RANK.into())
 }
@@ -87,7 +87,7 @@ impl Batch {
         let row = LoadRow {
             blocks: seen.attr.blocks,
             warmth: if seen.saved_rank.rank == NO_RANK {
-                changed(seen.attr)
+                ctime_rank(seen.attr)
             } else {
                 seen.saved_rank.rank.into()
             },
@@ -140,7 +140,7 @@ impl Batch {
 
 impl Recovery {
     /// Links the records of all `batches` into the index.
-    pub(in crate::store) fn fill(&self, mut batches: Vec<Batch>) -> Result<()> {
+    pub(in crate::store) fn fill_index(&self, mut batches: Vec<Batch>) -> Result<()> {
         step!("recover.commit");
         memory::release_free_pages();
         let mut index = self.index.lock();
@@ -203,7 +203,7 @@ fn link_values(index: &mut Index, mut batches: Vec<Batch>) -> Result<()> {
     while let Some(Reverse((_, number))) = heads.pop() {
         let batch = &mut batches[number];
         let Some((row, key)) = batch.pop_coldest() else { continue };
-        place(index, batch, &row, &key?)?;
+        link_value(index, batch, &row, &key?)?;
         heads.extend(head_of(batch, number));
         count += 1;
         if count.is_multiple_of(REPORTED_AT_ONCE) {
@@ -242,7 +242,7 @@ fn directory_of(
     Ok(Some(at))
 }
 
-fn place(index: &mut Index, batch: &Batch, row: &LoadRow, key: &Key) -> Result<()> {
+fn link_value(index: &mut Index, batch: &Batch, row: &LoadRow, key: &Key) -> Result<()> {
     let pathless_dir = index.tenants[batch.tenant_epoch.number as usize].unspelled;
     let id = match key.path().and_then(Iterator::last) {
         Some(name) if index.entry(row.parent, name).is_none() => {

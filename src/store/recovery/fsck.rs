@@ -158,7 +158,7 @@ impl FsckFinding {
         FsckFinding::new(FsckIssue::Unreadable, path, why)
     }
 
-    fn of(self, tenant: &Tenant) -> FsckFinding {
+    fn with_tenant(self, tenant: &Tenant) -> FsckFinding {
         FsckFinding { tenant: Some(tenant.clone()), ..self }
     }
 }
@@ -201,26 +201,26 @@ impl FsckSummary {
 /// [`Kind::Locked`] if a daemon holds the store; [`Kind::Corrupt`] if `root` is not a store; disk errors
 /// before the check begins. Later errors become findings.
 pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<FsckSummary> {
-    let held = LockedRoot::take(root)?;
-    let superblock = match held.superblock() {
+    let locked = LockedRoot::take(root)?;
+    let superblock = match locked.superblock() {
         Ok(superblock) => superblock,
         Err(e) => {
             report.found(FsckFinding::new(FsckIssue::Superblock, layout::SUPERBLOCK, e));
             return Ok(FsckSummary { errors: 1, ..FsckSummary::default() });
         }
     };
-    let ledger = held.read_ledger(superblock.storage_id);
-    let data = held.dir.open_dir_if_any(layout::DATA)?;
+    let ledger = locked.read_ledger(superblock.storage_id);
+    let data = locked.dir.open_dir_if_any(layout::DATA)?;
     let check = Check {
         report,
         shards: superblock.shards(),
         // Without the ledger the removals are unknown, so no repair is safe.
-        repair: options.repair && ledger.is_ok() && !held.is_read_only,
-        cannot_repair: options.repair && held.is_read_only,
+        repair: options.repair && ledger.is_ok() && !locked.is_read_only,
+        cannot_repair: options.repair && locked.is_read_only,
         verify_data: options.verify_data,
         sums: Mutex::default(),
         serial: AtomicU64::new((Timespec::now().sec as u64).wrapping_mul(1_000_000_000)),
-        kept: AtomicUsize::new(0),
+        quarantined: AtomicUsize::new(0),
         stop: AtomicBool::new(false),
         is_incomplete: AtomicBool::new(false),
         quarantine_dir: OnceLock::new(),
@@ -230,13 +230,13 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
         ledger.inspect_err(|e| check.report(FsckFinding::new(FsckIssue::Ledger, layout::LEDGER, e))).ok();
     if data.is_none()
         && ledger.is_some()
-        && let Err(e) = held.check_ledger(superblock.storage_id)
+        && let Err(e) = locked.check_ledger(superblock.storage_id)
     {
         check.report(FsckFinding::new(FsckIssue::Unreadable, layout::DATA, e));
     }
     if let Some(data) = data {
         let before = ledger.as_ref().filter(|ledger| ledger.pending.is_empty());
-        let before = before.and_then(|_| count_at_stop(&held.dir, &data, superblock.storage_id));
+        let before = before.and_then(|_| count_at_stop(&locked.dir, &data, superblock.storage_id));
         if check.repair {
             // Remove the mark that makes the checkpoint valid, because repairs would leave the checkpoint out of date.
             take_mark(&data)?;
@@ -257,7 +257,7 @@ struct Check<'a> {
     sums: Mutex<FsckSummary>,
     serial: AtomicU64,
     /// The number of entries in the quarantine.
-    kept: AtomicUsize,
+    quarantined: AtomicUsize,
     stop: AtomicBool,
     /// Part of the store was unreadable, so the record count is incomplete.
     is_incomplete: AtomicBool,
@@ -291,7 +291,7 @@ impl Check<'_> {
     }
 
     /// Turns an error from checking `path` into a finding, so that the rest of the check goes on.
-    fn area(&self, path: &str, checked: Result<()>) {
+    fn report_if_unreadable(&self, path: &str, checked: Result<()>) {
         if let Err(e) = checked {
             self.report(FsckFinding::new(FsckIssue::Unreadable, path, e));
         }
@@ -308,17 +308,17 @@ impl Check<'_> {
     }
 
     fn data(&self, data: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
-        let shown = |name: &[u8]| format!("{}/{}", layout::DATA, name.escape_ascii());
+        let display_path = |name: &[u8]| format!("{}/{}", layout::DATA, name.escape_ascii());
         for entry in data.entries()? {
             let known = [layout::STAGING, layout::TRASH, layout::QUARANTINE, layout::TENANTS];
             if !known.iter().any(|name| name.as_bytes() == entry.name) {
                 let attr = data.stat(&entry.name)?;
-                self.report_foreign_file(shown(&entry.name), None, attr, "it is not part of the store");
+                self.report_foreign_file(display_path(&entry.name), None, attr, "it is not part of the store");
             }
         }
         let check_area = |name: &str, check: &dyn Fn(Dir) -> Result<()>| {
             let checked = data.open_dir_if_any(name).and_then(|dir| dir.map_or(Ok(()), check));
-            self.area(&shown(name.as_bytes()), checked);
+            self.report_if_unreadable(&display_path(name.as_bytes()), checked);
         };
         check_area(layout::QUARANTINE, &|dir| self.quarantine(self.quarantine_dir.get_or_init(|| dir)));
         check_area(layout::STAGING, &|dir| self.staging(&dir));
@@ -346,7 +346,7 @@ impl Check<'_> {
 
     fn quarantine(&self, dir: &Dir) -> Result<()> {
         for entry in dir.entries()? {
-            self.kept.fetch_add(1, Ordering::Relaxed);
+            self.quarantined.fetch_add(1, Ordering::Relaxed);
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
             let file =
                 dir.open_file(&entry.name, false).ok().flatten().filter(|_| entry.kind == EntryType::File);
@@ -377,7 +377,7 @@ impl Check<'_> {
         })?;
         for trashed in &trashed {
             let why = "a removal moved it to the trash and has not deleted it yet";
-            let finding = FsckFinding::new(FsckIssue::Trash, trashed.shown(), why).of(&trashed.tenant);
+            let finding = FsckFinding::new(FsckIssue::Trash, trashed.shown(), why).with_tenant(&trashed.tenant);
             self.repair_and_report(finding, || self.finish(dir, trashed));
         }
         if self.repair {
@@ -396,9 +396,9 @@ impl Check<'_> {
     fn finish(&self, dir: &Dir, trashed: &Trashed) -> Result<()> {
         let Some(above) = dir.open_dir_if_any(trashed.generation.to_string())? else { return Ok(()) };
         let Some(epoch) = above.open_dir_if_any(&trashed.name)? else { return Ok(()) };
-        let finish = Finish { check: self, tenant: &trashed.tenant };
-        let shown = trashed.shown();
-        let walk = EpochDir { dir: &epoch, tenant: &trashed.tenant, shards: self.shards, shown: &shown };
+        let finish = DeleteTrashed { check: self, tenant: &trashed.tenant };
+        let display_path = trashed.shown();
+        let walk = EpochDir { dir: &epoch, tenant: &trashed.tenant, shards: self.shards, display_path: &display_path };
         walk.walk(&self.walkers(), &finish)?;
         above.rmdir(&trashed.name).map(drop)
     }
@@ -408,7 +408,7 @@ impl Check<'_> {
             let path = format!("{}/{}/{}", layout::DATA, layout::TENANTS, entry.name.escape_ascii());
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
-                    self.area(&path, self.tenant(dir, &tenant, &path, ledger));
+                    self.report_if_unreadable(&path, self.tenant(dir, &tenant, &path, ledger));
                 }
                 Ok(tenant) if tenant == Tenant::default_tenant() => {
                     self.report(FsckFinding::in_the_way(path))
@@ -426,7 +426,7 @@ impl Check<'_> {
         &self,
         tenants: &Dir,
         tenant: &Tenant,
-        shown: &str,
+        display_path: &str,
         ledger: Option<&LedgerState>,
     ) -> Result<()> {
         let top = tenants.open_dir(tenant.as_str())?;
@@ -442,20 +442,20 @@ impl Check<'_> {
         let newest = epochs.iter().max().copied().unwrap_or_default();
         let current = ledger.map_or(newest, |l| l.applied.epoch_of(tenant).max(pending.unwrap_or_default()));
         for (name, epoch) in others {
-            let path = format!("{shown}/{}", name.escape_ascii());
+            let path = format!("{display_path}/{}", name.escape_ascii());
             if epoch == Some(current) {
-                self.report(FsckFinding::in_the_way(path).of(tenant));
+                self.report(FsckFinding::in_the_way(path).with_tenant(tenant));
             } else {
                 let attr = top.stat(&name)?;
                 self.report_foreign_file(path, Some(tenant), attr, "it is not an epoch directory");
             }
         }
         for epoch in epochs {
-            let path = format!("{shown}/{epoch}");
-            let of = |what, why| FsckFinding::new(what, &path, why).of(tenant);
+            let path = format!("{display_path}/{epoch}");
+            let of = |what, why| FsckFinding::new(what, &path, why).with_tenant(tenant);
             if epoch == current {
-                self.area(&path, self.noted_rename(&top, tenant, epoch, &path));
-                self.area(&path, self.epoch(&top, tenant, epoch, &path));
+                self.report_if_unreadable(&path, self.noted_rename(&top, tenant, epoch, &path));
+                self.report_if_unreadable(&path, self.epoch(&top, tenant, epoch, &path));
             } else if epoch > current {
                 let why = format!(
                     "it comes from a removal that {} does not know: restore the newest one",
@@ -492,13 +492,13 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn noted_rename(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, shown: &str) -> Result<()> {
+    fn noted_rename(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, display_path: &str) -> Result<()> {
         // If the epoch directory cannot be opened, report nothing here: the walk over its records reports that error.
         let Ok(Some(dir)) = top.open_dir_if_any(epoch.to_string()) else { return Ok(()) };
-        let at = EpochDir { dir: &dir, tenant, shards: self.shards, shown };
+        let at = EpochDir { dir: &dir, tenant, shards: self.shards, display_path };
         if let Some(NotedRename::Leftover) = NotedRename::read(&at, epoch, &self.walkers())? {
             let why = "it records a directory rename that predates the tenant's last removal";
-            let finding = FsckFinding::new(FsckIssue::Rename, shown, why).of(tenant);
+            let finding = FsckFinding::new(FsckIssue::Rename, display_path, why).with_tenant(tenant);
             self.repair_and_report(finding, || {
                 self.step()?;
                 os::xattr_remove(&dir, renamed_directory::XATTR).map(drop)
@@ -507,10 +507,10 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn epoch(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, shown: &str) -> Result<()> {
+    fn epoch(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, display_path: &str) -> Result<()> {
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
         let visitor = EpochCheck { check: self, dir: &dir, tenant, epoch };
-        EpochDir { dir: &dir, tenant, shards: self.shards, shown }.walk(&self.walkers(), &visitor)
+        EpochDir { dir: &dir, tenant, shards: self.shards, display_path }.walk(&self.walkers(), &visitor)
     }
 
     /// Moves a file to the quarantine. Fails if the quarantine is full, and never deletes to make room.
@@ -519,7 +519,7 @@ impl Check<'_> {
             .quarantine_dir
             .get()
             .ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.quarantine"))?;
-        if self.kept.fetch_add(1, Ordering::Relaxed) >= limits::QUARANTINED_RECORDS {
+        if self.quarantined.fetch_add(1, Ordering::Relaxed) >= limits::QUARANTINED_RECORDS {
             return Err(Error::new(Kind::NotEmpty, "data/.quarantine is full: empty it"));
         }
         self.step()?;
@@ -545,12 +545,12 @@ impl Check<'_> {
 }
 
 /// A visitor that deletes a tenant's proven records and quarantines all other files.
-struct Finish<'a> {
+struct DeleteTrashed<'a> {
     check: &'a Check<'a>,
     tenant: &'a Tenant,
 }
 
-impl Visitor for Finish<'_> {
+impl Visitor for DeleteTrashed<'_> {
     fn record(&self, shard: &Dir, entry: &DirEntry, _: &File, _: RecordKind) -> Result<()> {
         self.check.step()?;
         shard.unlink(&entry.name).map(drop)
@@ -576,7 +576,7 @@ struct EpochCheck<'a> {
 impl EpochCheck<'_> {
     fn finding(&self, what: FsckIssue, digest: Digest, key: Option<Key>, why: &str) -> FsckFinding {
         let path = self.check.shards.canonical_path(self.tenant, self.epoch, digest);
-        FsckFinding { key, ..FsckFinding::new(what, path, why).of(self.tenant) }
+        FsckFinding { key, ..FsckFinding::new(what, path, why).with_tenant(self.tenant) }
     }
 
     /// Reports a bad record, and quarantines it if repairs are enabled.

@@ -8,7 +8,7 @@ pub fn order(bytes: &[u8]) {
     let Some(saved_order) = SavedOrder::read(bytes) else { return };
     let asked = bytes.last_chunk().map_or(0, |last| u128::from_le_bytes(*last));
     for digest in [0, asked, u128::MAX] {
-        let rank = saved_order.of(Digest::from_u128(digest)).rank;
+        let rank = saved_order.rank_of(Digest::from_u128(digest)).rank;
         assert!(rank == NO_RANK || (rank as usize) < bytes.len() / 16, "rank {rank}");
     }
 }

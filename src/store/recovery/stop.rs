@@ -82,12 +82,12 @@ impl Recovery {
         step!("checkpoint.begin");
         let live = self.records.tenant_epochs_in(&Scope::Global);
         // Block new mutations, and wait for those in progress. A fence that a removal has closed blocks them already.
-        let held = live.iter().map(|tenant| &tenant.fence).try_for_each(|fence| match fence.hold() {
+        let fenced = live.iter().map(|tenant| &tenant.fence).try_for_each(|fence| match fence.hold() {
             Err(_) if fence.closed_towards().is_some() => {
                 fence.drain();
                 Ok(())
             }
-            held => held,
+            fenced => fenced,
         });
         // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
         self.horizon.sync_names()?;
@@ -95,7 +95,7 @@ impl Recovery {
         let with_order = !(hands_over && self.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
         let edits = self.survivors.list_open_files_at(stop);
-        let written = match held {
+        let written = match fenced {
             Ok(()) => self.write_index(stop, &live, &edits, with_order, hands_over),
             Err(_) => Err(no_checkpoint("a tenant is being changed")),
         };
@@ -208,11 +208,11 @@ impl Recovery {
             count += encoded.keys as u64;
             step.advance(encoded.keys);
             order.iter_mut().try_for_each(|order| order.write(&encoded.order))?;
-            if count > plan.keys { Err(disorder()) } else { write(&encoded.checkpoint) }
+            if count > plan.keys { Err(order_mismatch()) } else { write(&encoded.checkpoint) }
         })?;
         drop(index);
         if count < plan.keys {
-            return Err(disorder());
+            return Err(order_mismatch());
         }
         order.map_or(Ok(()), NewRootFile::replace)?;
         if let Err(e) = self.write_evidence() {
@@ -327,7 +327,7 @@ impl Plan {
             for &(slot, heat) in slots {
                 let node =
                     nodes.get(slot as usize).filter(|n| n.state == NodeState::Linked && n.dir.is_none());
-                let node = node.ok_or_else(disorder)?;
+                let node = node.ok_or_else(order_mismatch)?;
                 let Some(tenant) = self.tenant_of(node) else { continue };
                 let mut handle = [0; _];
                 let entry = entry_of(node, self.number_of(node.parent)?);
@@ -352,7 +352,7 @@ fn no_checkpoint(reason: &'static str) -> Error {
     Error::new(Kind::Busy, reason)
 }
 
-fn disorder() -> Error {
+fn order_mismatch() -> Error {
     no_checkpoint("the eviction order does not hold exactly the keys")
 }
 

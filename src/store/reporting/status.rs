@@ -177,7 +177,7 @@ impl Reporter {
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
             epoch: self.root.storage().shown_epoch(&t.home.tenant, t.home.fence.epoch()).0,
-            state: state_name(scopes.of(&t.home.tenant)),
+            state: state_name(scopes.covering(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
             quota_bytes: t.quota_bytes,

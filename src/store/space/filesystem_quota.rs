@@ -20,7 +20,7 @@ use super::Capacity;
 use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Result};
-use crate::store::eviction::admission::End;
+use crate::store::eviction::admission::EvictionEnd;
 use crate::store::eviction::victims::Evictor;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
@@ -53,7 +53,7 @@ impl Capacity {
             let limit = self.refusing_limit(&self.index.lock(), tenant);
             // As on a full disk, a value that can never fit leaves a part of the room to the stored keys.
             let spared_bytes = self.meter.written_bytes_of(tenant) / (limits::DISK_PART - 1);
-            if !self.free_a_part(limit, spared_bytes, Evictor::writer(tenant, None)) {
+            if !self.evict_a_share(limit, spared_bytes, Evictor::writer(tenant, None)) {
                 break;
             }
             done = run();
@@ -81,7 +81,7 @@ impl Capacity {
     pub(in crate::store) fn evict_until_room_for(&self, run: impl Fn() -> Result<()>) -> Result<()> {
         loop {
             match run() {
-                Err(e) if e.is_full_disk() && self.free_a_part(Limit::DiskBytes, 0, Evictor::Keeper) => {}
+                Err(e) if e.is_full_disk() && self.evict_a_share(Limit::DiskBytes, 0, Evictor::Keeper) => {}
                 done => return done,
             }
         }
@@ -111,13 +111,13 @@ impl Capacity {
     }
 
     /// Evicts a part of a limit's bytes, and waits until the filesystem has freed them. Returns whether it did.
-    fn free_a_part(&self, limit: Limit, spared_bytes: u64, by: Evictor) -> bool {
+    fn evict_a_share(&self, limit: Limit, spared_bytes: u64, by: Evictor) -> bool {
         let used = limit.used(&self.index.lock());
         let part = (used / FREED_SHARE).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
         let evicted = self.evicting.evict_to(Level { limit, size: target, target }, by);
         // The victims of other evictors may have been enough.
-        let has_evicted = evicted.keys > 0 || evicted.end == End::Enough && used > target;
+        let has_evicted = evicted.keys > 0 || evicted.end == EvictionEnd::Enough && used > target;
         if has_evicted {
             self.disk.await_freed_blocks();
         }

@@ -5,7 +5,7 @@ use super::queued::Queued;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::store::eviction::admission::{
-    End, Remedy, Reserve, Room, Sequel, level_to_evict_for, next_step, sequel,
+    EvictionEnd, Remedy, Reserve, LimitState, AfterEviction, level_to_evict_for, next_step, after_eviction,
 };
 use crate::store::eviction::relief::RoomFor;
 use crate::store::eviction::victims::Evictor;
@@ -42,7 +42,7 @@ impl Capacity {
             }
             may_block("eviction")?;
             let place = queued.join(&rooms);
-            let (level, end) = match self.clear_the_way(room, remedy, put, place) {
+            let (level, end) = match self.prepare_eviction(room, remedy, put, place) {
                 Some(end) => (room.level, end),
                 None => {
                     let level = level_to_evict_for(&rooms, room);
@@ -53,21 +53,21 @@ impl Capacity {
                     )
                 }
             };
-            match sequel(level.limit, end) {
-                Sequel::LookAgain => {}
-                Sequel::Pass => {
+            match after_eviction(level.limit, end) {
+                AfterEviction::LookAgain => {}
+                AfterEviction::Pass => {
                     levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
                     self.quotas.wake_keeper();
                 }
-                Sequel::Sleep if queued.sleep(level.limit, &rooms) => {}
-                Sequel::Refuse if queued.steps_back(level.limit) => {}
-                Sequel::Sleep | Sequel::Refuse => return Err(self.no_room_under(level)),
+                AfterEviction::Sleep if queued.sleep(level.limit, &rooms) => {}
+                AfterEviction::Refuse if queued.steps_back(level.limit) => {}
+                AfterEviction::Sleep | AfterEviction::Refuse => return Err(self.no_room_under(level)),
             }
         }
     }
 
     /// Gathers the facts about one limit for the put at `place`.
-    fn room(&self, index: &Index, level: Level, put: Put, adds: Usage, place: Place) -> Room {
+    fn room(&self, index: &Index, level: Level, put: Put, adds: Usage, place: Place) -> LimitState {
         let limit = level.limit;
         let used = limit.used(index);
         let standing = limit.standing(index, place, used);
@@ -85,17 +85,17 @@ impl Capacity {
             tally: tally(Limit::TenantQuota(put.tenant), reserve_bytes),
         });
         let tally = may_be_blocked.then(|| tally(limit, level.size));
-        Room { level, used, adds: limit.of(adds), standing, tally, reserve }
+        LimitState { level, used, adds: limit.amount_in(adds), standing, tally, reserve }
     }
 
     /// Returns whether a remedy cannot help. The check never blocks, so a close may run it on any thread.
-    fn is_sure_to_fail(&self, room: &Room, remedy: Remedy, put: Put, adds: Usage) -> bool {
+    fn is_sure_to_fail(&self, room: &LimitState, remedy: Remedy, put: Put, adds: Usage) -> bool {
         match remedy {
             Remedy::Evict => {
                 room.level.limit == Limit::MaxKeys && self.evicting.is_out_of_keys(room.level, put, adds)
             }
             Remedy::TakeSurplus { bytes } => {
-                self.evicting.choose_surplus(put, bytes, room.used) == Err(End::Lacking)
+                self.evicting.choose_surplus(put, bytes, room.used) == Err(EvictionEnd::Lacking)
                     && self.evicting.tenant_with_most_empty_directories(room.level.limit).is_none()
             }
             Remedy::Wait | Remedy::ReclaimDirectories { .. } => false,
@@ -104,17 +104,17 @@ impl Capacity {
     }
 
     /// Carries out the part of a remedy that precedes an ordinary eviction. Returns `None` if that eviction should follow.
-    fn clear_the_way(&self, room: &Room, remedy: Remedy, put: Put, place: Place) -> Option<End> {
+    fn prepare_eviction(&self, room: &LimitState, remedy: Remedy, put: Put, place: Place) -> Option<EvictionEnd> {
         let reclaim = || self.evicting.reclaim_directories_for_room(room.level.limit);
         match remedy {
             Remedy::TakeSurplus { bytes } => match self.evicting.choose_surplus(put, bytes, room.used) {
-                Err(End::Lacking) if reclaim() => Some(End::Enough),
+                Err(EvictionEnd::Lacking) if reclaim() => Some(EvictionEnd::Enough),
                 victims => victims.map(|victims| self.evicting.evict_surplus(victims, place)).err(),
             },
-            Remedy::Wait => Some(End::RoomComes),
-            Remedy::ReclaimDirectories { .. } if reclaim() => Some(End::Enough),
+            Remedy::Wait => Some(EvictionEnd::RoomComes),
+            Remedy::ReclaimDirectories { .. } if reclaim() => Some(EvictionEnd::Enough),
             Remedy::ReclaimDirectories { may_evict: true } | Remedy::Evict => None,
-            Remedy::ReclaimDirectories { may_evict: false } | Remedy::Refuse => Some(End::Lacking),
+            Remedy::ReclaimDirectories { may_evict: false } | Remedy::Refuse => Some(EvictionEnd::Lacking),
         }
     }
 

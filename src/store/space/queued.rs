@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::store::eviction::admission::{Room, awaits_another, deadline, steps_back};
+use crate::store::eviction::admission::{LimitState, awaits_another, deadline, steps_back};
 use crate::store::index::Index;
 use crate::store::index::check::{Checked, Guard};
 use crate::store::index::tenant_entry::Usage;
@@ -31,7 +31,7 @@ impl<'a> Queued<'a> {
     }
 
     /// Joins the queue, unless the put is in it already. `rooms` are the limits as the put last saw them.
-    pub(super) fn join(&mut self, rooms: &[Room]) -> Place {
+    pub(super) fn join(&mut self, rooms: &[LimitState]) -> Place {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
             let place = index.waiting.join(self.put.tenant, self.adds, self.put.replaces.is_some());
@@ -41,7 +41,7 @@ impl<'a> Queued<'a> {
     }
 
     /// Records in the queue what the put lacks. `index` must have stayed locked since `rooms` were read.
-    pub(super) fn note_look(&self, index: &mut Guard<'_>, rooms: &[Room]) {
+    pub(super) fn note_look(&self, index: &mut Guard<'_>, rooms: &[LimitState]) {
         if let Some(place) = self.place {
             index.waiting.note_look(place);
             note_lacks(index, place, rooms);
@@ -69,7 +69,7 @@ impl<'a> Queued<'a> {
 
     /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping if that
     /// deadline has passed. `rooms` are the limits as the put last saw them.
-    pub(super) fn sleep(&mut self, limit: Limit, rooms: &[Room]) -> bool {
+    pub(super) fn sleep(&mut self, limit: Limit, rooms: &[LimitState]) -> bool {
         stall!("reserve.pause");
         let place = self.place();
         let first_slept_at = *self.first_slept_at.get_or_insert_with(Instant::now);
@@ -95,7 +95,7 @@ impl Drop for Queued<'_> {
     }
 }
 
-fn note_lacks(index: &mut Index, place: Place, rooms: &[Room]) {
+fn note_lacks(index: &mut Index, place: Place, rooms: &[LimitState]) {
     for room in rooms.iter().filter(|room| room.is_lacking()) {
         if let Some(account) = room.level.limit.account() {
             index.waiting.note_lack(place, account, room.used, room.level.target);

@@ -14,22 +14,22 @@ const MOST_RECORDS: usize = 2 * limits::KEPT_DIRECTORIES;
 
 /// Maps a stand-in's directory to the real store's node, if its whole path has the same permissions in both. Whatever the
 /// kernel has allowed in such a directory, it would also have allowed in the real store.
-pub(in crate::store) type Alike = HashMap<NodeId, NodeId>;
+pub(in crate::store) type MatchingDirectories = HashMap<NodeId, NodeId>;
 
-struct Carrier<'a> {
+struct DirectoryCopier<'a> {
     stand_in: &'a StandInState,
     store: &'a StandInState,
     /// The store is on a new drive, and has no settings of its own.
     is_blank: bool,
-    alike: Alike,
+    alike: MatchingDirectories,
     /// How many more records the current tenant may get.
     records_left: usize,
 }
 
 /// Gives the store the stand-in's tenants and directories, and the changes to their settings.
-pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, is_blank: bool) -> Alike {
-    let alike = Alike::from([(ROOT, ROOT)]);
-    let mut carrier = Carrier { stand_in, store, is_blank, alike, records_left: 0 };
+pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, is_blank: bool) -> MatchingDirectories {
+    let alike = MatchingDirectories::from([(ROOT, ROOT)]);
+    let mut carrier = DirectoryCopier { stand_in, store, is_blank, alike, records_left: 0 };
     if let Err(e) = carrier.carry_settings(ROOT, ROOT) {
         log::warn!("the root of the mount does not keep the mode that it had in the stand-in: {e}");
     }
@@ -43,7 +43,7 @@ pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, i
     carrier.alike
 }
 
-impl Carrier<'_> {
+impl DirectoryCopier<'_> {
     /// Copies one tenant's directories to the store, breadth first. Goes on after an error, and returns the first one.
     fn carry_tenant(&mut self, top: NodeId) -> Result<()> {
         self.records_left = MOST_RECORDS;

@@ -13,7 +13,7 @@ use crate::store::removal::deleted_tenants::BaselineOwner;
 use crate::store::{Removal, StoreRoot};
 
 /// How many times to try reading a ledger that another process may be writing.
-const LEDGER_LOOKS: usize = 3;
+const LEDGER_READ_TRIES: usize = 3;
 
 impl StandInState {
     /// Carries out in this stand-in the removals that it has not seen. They delete its values, and keep its directories.
@@ -74,6 +74,6 @@ impl StoreRoot {
             };
             ledger::look(&store.join(layout::LEDGER), StoreRoot::look(store)?, &file)
         };
-        (1..LEDGER_LOOKS).find_map(|_| look().ok()).map_or_else(look, Ok)
+        (1..LEDGER_READ_TRIES).find_map(|_| look().ok()).map_or_else(look, Ok)
     }
 }

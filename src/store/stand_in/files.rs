@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 
 use super::StandInState;
-use super::directories::Alike;
+use super::directories::MatchingDirectories;
 use crate::error::{Error, Kind, Result};
 use crate::format::record;
 use crate::key::{Key, Tenant};
@@ -56,7 +56,7 @@ impl StandInState {
         &self,
         stand_in: &StandInState,
         written: &KeysByTenant,
-        alike: &Alike,
+        alike: &MatchingDirectories,
     ) {
         let share = MOST_FILES.div_ceil(written.len().max(1));
         for (tenant, keys) in written {
@@ -78,7 +78,7 @@ impl StandInState {
         self.records.child(dir, &name).filter(|id| !self.records.is_directory(*id))
     }
 
-    fn carry_file(&self, stand_in: &StandInState, id: NodeId, alike: &Alike) -> Result<()> {
+    fn carry_file(&self, stand_in: &StandInState, id: NodeId, alike: &MatchingDirectories) -> Result<()> {
         let (parent, name) = stand_in.tree.place(id)?;
         let Some(&dir) = alike.get(&parent) else {
             return Err(Error::new(Kind::AccessDenied, "its directory is not the same in the store"));

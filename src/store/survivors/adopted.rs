@@ -24,7 +24,7 @@ pub(super) struct Holders {
 
 impl Holders {
     /// A set of one holder. `None` stands for a holder that the mount could not name.
-    pub(super) fn of(holder: Option<Holder>) -> Holders {
+    pub(super) fn single(holder: Option<Holder>) -> Holders {
         Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none(), can_read: false }
     }
 

@@ -54,7 +54,7 @@ impl Label {
     }
 
     /// Returns `None` only if the file is known not to be marked as readable.
-    pub(in crate::store) fn of(file: &File) -> Option<Label> {
+    pub(in crate::store) fn read(file: &File) -> Option<Label> {
         let bytes = os::xattr_get(file, READABLE_XATTR, 64).unwrap_or(Some(Vec::new()))?;
         let mut numbers = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
         let tenant = numbers.next();

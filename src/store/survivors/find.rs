@@ -21,7 +21,7 @@ use crate::store::index::loans::Loan;
 use crate::store::index::{NOWHERE, NodeId};
 
 /// A record that was being edited when its daemon died.
-pub(in crate::store) struct Interrupted {
+pub(in crate::store) struct InterruptedEdit {
     pub(in crate::store) tenant: Tenant,
     pub(in crate::store) key: Key,
     /// A program still has the record open for writing.
@@ -105,7 +105,7 @@ impl Survivors {
         step!("recover.staging");
         self.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };
-        let holders = Holders::of(Label::of(&file).and_then(|label| label.holder));
+        let holders = Holders::single(Label::read(&file).and_then(|label| label.holder));
         found.add(file, holders)
     }
 
@@ -113,15 +113,15 @@ impl Survivors {
     /// has outgrown the quota meanwhile is evicted at once, so that it displaces no other key.
     pub(in crate::store) fn note_interrupted(
         &self,
-        edits: Vec<Interrupted>,
+        edits: Vec<InterruptedEdit>,
         found: &mut Candidates,
     ) -> Result<()> {
-        for Interrupted { tenant, key, is_written, has_grown } in edits {
+        for InterruptedEdit { tenant, key, is_written, has_grown } in edits {
             let Some(id) = self.records.find_key(&tenant, &key)? else { continue };
             if let Some(file) =
                 is_written.then(|| self.attributes.attribute_file(id).ok()).flatten().flatten()
             {
-                found.add(file, Holders::of(None))?;
+                found.add(file, Holders::single(None))?;
             }
             self.evict_if_outgrown(id, has_grown)?;
         }
@@ -190,7 +190,7 @@ impl Survivors {
                 Ok(false) | Err(_) => self.run_state.invalidate_checkpoint(),
             }
         }
-        let label = Label::of(&file);
+        let label = Label::read(&file);
         let is_readable = || label.is_some() || holders.can_read || is_locked_as_readable(&file);
         let access = match os::is_written(&file) {
             false => Access::Read,

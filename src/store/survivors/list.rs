@@ -23,9 +23,9 @@ use crate::store::threads::chore::Chore;
 use crate::sync::Mutex;
 
 /// The time between two polls of the mount's open files. A file is listed once two polls in a row have seen it.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After a poll, the next one waits at least this many times the poll's duration. That matters with very many open files.
-const LOOK_REST: u32 = 20;
+const POLL_REST_FACTOR: u32 = 20;
 
 /// The content of the file, which is JSON.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl OpenList {
 }
 
 /// A file that the mount has open.
-struct Open {
+struct OpenInMount {
     id: NodeId,
     file: Arc<File>,
     holders: Holders,
@@ -56,15 +56,15 @@ struct Open {
 /// The state of the background polls that keep `open-files` up to date.
 pub(super) struct Listing {
     chore: Chore,
-    last: Mutex<LastLook>,
+    last: Mutex<LastPoll>,
     /// What the mount had open when it ended.
-    at_end: Mutex<Option<Arc<[Open]>>>,
+    at_end: Mutex<Option<Arc<[OpenInMount]>>>,
 }
 
 tables!(Listing { last } except { at_end });
 
 #[derive(Default)]
-struct LastLook {
+struct LastPoll {
     seen: HashSet<NodeId>,
     /// The content of `open-files`, once this daemon has written or deleted that file.
     written: Option<OpenList>,
@@ -73,7 +73,7 @@ struct LastLook {
     is_final: bool,
 }
 
-tables!(LastLook { seen } except { written });
+tables!(LastPoll { seen } except { written });
 
 impl Listing {
     pub(super) fn new() -> Listing {
@@ -95,22 +95,22 @@ impl Survivors {
         *self.listing.at_end.lock() = Some(self.open_in_mount());
     }
 
-    fn open_in_mount(&self) -> Arc<[Open]> {
+    fn open_in_mount(&self) -> Arc<[OpenInMount]> {
         let at_end = self.listing.at_end.lock().clone();
         let Some(mount) = self.mount().filter(|_| at_end.is_none()) else {
             return at_end.unwrap_or_default();
         };
-        let open = |OpenFile { id, file, can_read }| Open {
+        let open = |OpenFile { id, file, can_read }| OpenInMount {
             id,
             file,
-            holders: Holders { can_read, ..Holders::of(mount.holder(id)) },
+            holders: Holders { can_read, ..Holders::single(mount.holder(id)) },
         };
         mount.open_files().into_iter().map(open).collect()
     }
 
     /// Starts a poll of the open files on its own thread, unless the last one is recent or there is nothing to do.
-    pub(in crate::store) fn look_at_open_files_when_due(self: &Arc<Self>) {
-        self.listing.chore.start_if_due(LOOK_INTERVAL, || {
+    pub(in crate::store) fn poll_open_files_when_due(self: &Arc<Self>) {
+        self.listing.chore.start_if_due(POLL_INTERVAL, || {
             let last = self.listing.last.lock();
             let is_resting = last.is_final || last.rests_until.is_some_and(|until| Instant::now() < until);
             let is_idle = || {
@@ -120,12 +120,12 @@ impl Survivors {
                     && self.open_in_mount().is_empty()
             };
             let survivors = (!is_resting && !is_idle()).then(|| Arc::clone(self))?;
-            Some(move || survivors.look_at_open_files())
+            Some(move || survivors.poll_open_files())
         });
     }
 
     /// Releases the survivors that were closed, and lists the files that stay open.
-    pub(in crate::store) fn look_at_open_files(&self) {
+    pub(in crate::store) fn poll_open_files(&self) {
         // This is slow only once, after a large removal, so it is not timed: it must not lengthen the pause between polls.
         self.records.probe_removed();
         let begin = Instant::now();
@@ -134,7 +134,7 @@ impl Survivors {
         let mut last = self.listing.last.lock();
         let seen = std::mem::replace(&mut last.seen, open.iter().map(|it| it.id).collect());
         let (list, _) = self.list_of(open.iter().filter(|it| seen.contains(&it.id)), None);
-        last.rests_until = Some(Instant::now() + begin.elapsed() * LOOK_REST);
+        last.rests_until = Some(Instant::now() + begin.elapsed() * POLL_REST_FACTOR);
         if last.written.as_ref() == Some(&list) {
             return;
         }
@@ -149,7 +149,7 @@ impl Survivors {
     }
 
     /// Ends the polls: waits for the one that is under way, and releases the survivors that were closed.
-    pub(in crate::store) fn end_looks(&self) {
+    pub(in crate::store) fn end_polls(&self) {
         self.listing.last.lock().is_final = true;
         self.listing.chore.join();
         self.poll();
@@ -159,7 +159,7 @@ impl Survivors {
     pub(in crate::store) fn list_open_files_at(&self, stop: u128) -> HashSet<NodeId> {
         let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> =
-            edits.map(|it| Open { id: it.node, file: it.file, holders: Holders::default() }).collect();
+            edits.map(|it| OpenInMount { id: it.node, file: it.file, holders: Holders::default() }).collect();
         let (list, listed) = self.list_of(self.open_in_mount().iter().chain(&edits), Some(stop));
         if let Err(e) = self.write_open_list(&list) {
             log::warn!(
@@ -167,19 +167,19 @@ impl Survivors {
             );
             return HashSet::new();
         }
-        let is_found = |edit: &&Open| listed.contains(&edit.id) && self.node_of(&edit.file) == Some(edit.id);
+        let is_found = |edit: &&OpenInMount| listed.contains(&edit.id) && self.node_of(&edit.file) == Some(edit.id);
         edits.iter().filter(is_found).map(|edit| edit.id).collect()
     }
 
     /// Lists these files and the survivors. Also returns the nodes of those among `open` that are listed.
     fn list_of<'a>(
         &self,
-        open: impl Iterator<Item = &'a Open>,
+        open: impl Iterator<Item = &'a OpenInMount>,
         stop: Option<u128>,
     ) -> (OpenList, HashSet<NodeId>) {
         let mut files = BTreeMap::<_, Holders>::new();
         let mut listed = HashSet::new();
-        for Open { id, file, holders } in open {
+        for OpenInMount { id, file, holders } in open {
             // An attached file may be on another filesystem, where a handle means something else.
             let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.device);
             let Some(handle) = self.records.long_handle_of(&**file).filter(|_| is_own) else {
@@ -195,7 +195,7 @@ impl Survivors {
             holders.add(&survivor.holders);
             // A program may open the key again just before a crash, so this daemon's inode is listed in advance.
             if stop.is_none() && self.index.lock().linked(id).is_ok() {
-                holders.add(&Holders::of(mount.as_ref().and_then(|mount| mount.holder(id))));
+                holders.add(&Holders::single(mount.as_ref().and_then(|mount| mount.holder(id))));
             }
         }
         let data = self.records.long_handle_of(self.disk.data()).unwrap_or_default();

@@ -44,6 +44,6 @@ fn the_keeper_stays_below_a_quota_that_has_refused_a_write() {
     fill(&bench, default_dir(&bench), 0..16);
     write_under_quota(&bench, "default", 15 * 64).unwrap();
     fill(&bench, default_dir(&bench), 16..19);
-    bench.evicting().keep();
+    bench.evicting().evict_to_watermarks();
     assert!((11..=12).contains(&bench.usage(None).1), "{:?}", bench.usage(None));
 }

@@ -71,7 +71,7 @@ impl Looks<'_> {
         let tenant_epoch = bench.home(&tenant(name)).unwrap();
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
-            EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, shown: name }
+            EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, display_path: name }
                 .walk(&bench.removing().walkers(), &looks)
         };
         tenant_epoch.dir.with(walk).unwrap();

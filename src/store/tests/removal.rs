@@ -680,7 +680,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
     bench.lifecycle().stop_keeper();
     let entries = || {
-        bench.evicting().keep();
+        bench.evicting().evict_to_watermarks();
         bench.index().lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
@@ -718,7 +718,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));
             bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
-        bench.evicting().keep();
+        bench.evicting().evict_to_watermarks();
         assert!(bench.index().lock().tenants.len() <= 3);
         bench.sound();
     }

@@ -169,7 +169,7 @@ fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
         let (values, refusal) = if of_tenant { (13, Kind::TenantQuota) } else { (17, Kind::NoSpace) };
         assert_eq!(put(&bench, b"too large", &VALUE.repeat(values)).unwrap_err().kind(), refusal);
-        bench.evicting().keep();
+        bench.evicting().evict_to_watermarks();
         assert_eq!(names(&bench).len(), retained);
         bench.sound();
     }

@@ -153,7 +153,7 @@ fn a_quota_below_what_is_pinned_is_refused() {
     }
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&default).unwrap().quota_bytes), (256 * KIB, None));
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
-    bench.evicting().keep();
+    bench.evicting().evict_to_watermarks();
     assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
@@ -322,7 +322,7 @@ fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.usage(None).1, inline()), (98, 4));
-    bench.evicting().keep();
+    bench.evicting().evict_to_watermarks();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one && bench.usage(None).0 <= 40 * one);
     put_in(&bench, node, b"z", &VALUE).unwrap();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one);
@@ -384,7 +384,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
     bench.set_tenant_quota(&tenant("t"), Some(64 * KIB)).unwrap();
-    bench.evicting().keep();
+    bench.evicting().evict_to_watermarks();
     assert_eq!((names(&bench).len(), bench.usage(Some(&tenant("t"))).1), (4, 1));
     bench.sound();
 }
@@ -516,7 +516,7 @@ fn the_watermarks_leave_what_was_published_last() {
             bench.touch(id, None);
         }
         put(&bench, b"large", &[1; 400 * 1024]).unwrap();
-        bench.evicting().keep();
+        bench.evicting().evict_to_watermarks();
         let left = names(&bench);
         assert!(left.iter().any(|name| name == "large"), "{policy:?}: {left:?}");
         assert!(bench.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");
@@ -532,7 +532,7 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
     bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();
-    bench.evicting().keep();
+    bench.evicting().evict_to_watermarks();
     assert!(bench.child(node, b"only").is_some());
 }
 
@@ -544,7 +544,7 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
-    let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().hold();
+    let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().into_reserved_room();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));
     let end_other =

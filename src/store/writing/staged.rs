@@ -17,7 +17,7 @@ use crate::store::evict::Opener;
 use crate::store::eviction::victims::Evictor;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::open_writes::StagedState;
-use crate::store::quotas::reservation::HeldRoom;
+use crate::store::quotas::reservation::ReservedRoom;
 use crate::store::space::growth::Allocation;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub struct Staged {
     /// The node's edit count (`Writes::edits_of`) when the value was staged.
     pub(super) edits: u64,
     /// The room that [`ValueWriter::hold_room`] has reserved for the publication.
-    pub(super) room: Option<HeldRoom>,
+    pub(super) room: Option<ReservedRoom>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
     /// The publication is deferred: no call waits for it, and the create has already updated the directory's times.
@@ -97,7 +97,7 @@ impl Staged {
         self.passing.as_ref()
     }
 
-    pub(super) fn passed(&self) -> Option<Summed> {
+    pub(super) fn streamed_sum(&self) -> Option<Summed> {
         let passing = self.passing.as_ref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
         let value = passing.sum(size_bytes)?;
@@ -421,7 +421,7 @@ impl ValueWriter {
     /// Ends the edit of a value that was published while still open, once its last writer has closed it.
     pub(crate) fn end_writing(&self, staged: &Staged) -> Result<()> {
         if staged.is_edited {
-            self.editor.end_edit_with(staged.node, &staged.file, staged.passed())
+            self.editor.end_edit_with(staged.node, &staged.file, staged.streamed_sum())
         } else {
             Ok(())
         }
@@ -464,7 +464,7 @@ impl ValueWriter {
         let file = match create() {
             // The mount calls this before the keeper is started, so run the keeper's eviction here.
             Err(e) if e.is_full_disk() => {
-                self.evicting.keep();
+                self.evicting.evict_to_watermarks();
                 create()?
             }
             created => created?,

@@ -232,8 +232,8 @@ impl World<'_> {
                 store.evicting().expire_due(Turn::endless());
                 store.mover().advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::endless());
                 store.evicting().reclaim_directories(Turn::endless());
-                store.evicting().keep();
-                store.survivors().look_at_open_files();
+                store.evicting().evict_to_watermarks();
+                store.survivors().poll_open_files();
                 Ok(())
             }
             Op::Restart { is_clean: true, runs_fsck } => {

@@ -15,7 +15,7 @@ use crate::store::Store;
 fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        store.survivors().look_at_open_files();
+        store.survivors().poll_open_files();
         store.watch().sample_writes();
         let bytes = store.writes().staged_bytes();
         if bytes == 0 || Instant::now() > deadline {

@@ -49,7 +49,7 @@ impl World<'_> {
         let store = Arc::clone(self.store());
         match is_clean {
             true => store.survivors().note_mount_ended(),
-            false => (0..2).for_each(|_| store.survivors().look_at_open_files()),
+            false => (0..2).for_each(|_| store.survivors().poll_open_files()),
         }
         self.excuse_loans_of_unfinished_removals();
         let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
@@ -64,7 +64,7 @@ impl World<'_> {
     /// Only its label names the tenant of a staged file, and a put goes on if the disk refuses the label.
     fn excuse_unlabelled_files(&mut self) {
         for survivor in self.open_files.survivors.iter_mut().filter(|it| it.staged.is_some()) {
-            survivor.must_count &= !self.has_met_errors || Label::of(&survivor.file).is_some();
+            survivor.must_count &= !self.has_met_errors || Label::read(&survivor.file).is_some();
         }
     }
 
