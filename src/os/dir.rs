@@ -217,13 +217,13 @@ impl Dir {
 
     /// Opens a name with O_PATH, if it can. The kernel drops the dentry of a name that is deleted while it is open.
     /// Otherwise it would keep a negative dentry, until memory runs short or this directory is deleted (`d_delete`).
-    pub(crate) fn hold(&self, name: impl AsRef<[u8]>) -> Option<OwnedFd> {
+    pub(crate) fn keep_open(&self, name: impl AsRef<[u8]>) -> Option<OwnedFd> {
         self.open_beneath(name.as_ref(), OFlags::PATH | OFlags::CLOEXEC, BENEATH).ok()
     }
 
-    /// [`Dir::stat`] and [`Dir::hold`] with one lookup of the name.
+    /// [`Dir::stat`] and [`Dir::keep_open`] with one lookup of the name.
     pub(crate) fn stat_and_hold(&self, name: impl AsRef<[u8]>) -> Result<Option<(Attr, Option<OwnedFd>)>> {
-        let Some(kept_open) = self.hold(&name) else { return Ok(self.stat(name)?.map(|attr| (attr, None))) };
+        let Some(kept_open) = self.keep_open(&name) else { return Ok(self.stat(name)?.map(|attr| (attr, None))) };
         call!("stat");
         Ok(Some((super::file::fstat(&kept_open)?, Some(kept_open))))
     }
@@ -235,7 +235,7 @@ impl Dir {
 
     /// Removes an empty directory, and returns whether it existed.
     pub fn rmdir(&self, name: impl AsRef<[u8]>) -> Result<bool> {
-        let _kept_open = self.hold(&name);
+        let _kept_open = self.keep_open(&name);
         self.remove(name.as_ref(), AtFlags::REMOVEDIR)
     }
 
