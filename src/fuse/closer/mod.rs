@@ -19,7 +19,7 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Plan, Scheduled};
-use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
+use crate::fuse::writes::state::{Action, ContentSample, Event, Flush, Write};
 use crate::os::{self, Attr};
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
@@ -207,7 +207,7 @@ impl FileCloser {
         let program =
             (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.place().name));
         let program = program.flatten();
-        let content = Content::from(attr);
+        let content = ContentSample::from(attr);
         Flush { process, opened_by, signal, program, content, has_failed_call }
     }
 

@@ -44,27 +44,27 @@ use crate::workers::pool::Pool;
 /// The attribute that the kernel asks for before a write.
 pub(super) const CAPABILITY: &str = "security.capability";
 /// How many inodes are cut off at once. Each needs a thread, which waits for the inode's current write.
-const AT_ONCE: usize = 16;
+const MOST_CUT_OFFS: usize = 16;
 /// The pause after an attempt that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Means {
+enum CutOffMethod {
     RefuseWrites,
     Revoke,
 }
 
 /// The inode that an alias names, and what the system call on the alias does to that inode.
 #[derive(Debug, Clone, Copy)]
-enum Target {
-    Node(NodeId, Means),
+enum AliasTarget {
+    Node(NodeId, CutOffMethod),
     /// An inode that an earlier daemon gave to the kernel. It is revoked.
     Earlier(INodeNo),
 }
 
 /// The aliases that exist, and the threads that make the system calls on them.
 struct Aliases {
-    by_name: Mutex<HashMap<Box<[u8]>, Target>>,
+    by_name: Mutex<HashMap<Box<[u8]>, AliasTarget>>,
     pool: Pool,
     mount: OnceLock<Arc<WeakMount>>,
 }
@@ -73,7 +73,7 @@ tables!(Aliases { by_name, pool });
 
 impl Default for Aliases {
     fn default() -> Self {
-        Aliases { by_name: Mutex::default(), pool: Pool::on_demand(CUT_OFF, AT_ONCE), mount: OnceLock::new() }
+        Aliases { by_name: Mutex::default(), pool: Pool::on_demand(CUT_OFF, MOST_CUT_OFFS), mount: OnceLock::new() }
     }
 }
 
@@ -94,8 +94,8 @@ pub(super) fn start(
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.survivors.set_descriptors(mount.clone());
     revoker.watch.on_discarded(Arc::new(move |id, state, is_room_needed| {
-        let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
-        mount.reach().is_some_and(|(revoker, route)| revoker.cut_off(id, state, means, route))
+        let means = if is_room_needed { CutOffMethod::Revoke } else { CutOffMethod::RefuseWrites };
+        mount.revoker_and_route().is_some_and(|(revoker, route)| revoker.cut_off(id, state, means, route))
     }));
 }
 
@@ -108,10 +108,10 @@ struct WeakMount {
 }
 
 impl WeakMount {
-    fn reach(&self) -> Option<(Arc<DescriptorRevoker>, Route)> {
+    fn revoker_and_route(&self) -> Option<(Arc<DescriptorRevoker>, MountRoute)> {
         let revoker = self.revoker.upgrade()?;
         let device = self.device.upgrade()?;
-        Some((revoker, Route { directory: self.directory.clone(), device }))
+        Some((revoker, MountRoute { directory: self.directory.clone(), device }))
     }
 }
 
@@ -126,18 +126,18 @@ impl Descriptors for WeakMount {
 
     fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
-        let Some((revoker, route)) = self.reach().filter(|_| is_ours) else {
+        let Some((revoker, route)) = self.revoker_and_route().filter(|_| is_ours) else {
             return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
         };
         Arc::clone(&revoker).aliases.pool.run(move || {
-            let revoke = |holder: &Holder| revoker.call_alias(Target::Earlier(INodeNo(holder.inode)), &route);
+            let revoke = |holder: &Holder| revoker.call_alias(AliasTarget::Earlier(INodeNo(holder.inode)), &route);
             done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
         });
     }
 }
 
 /// The path of the mount's `.fencefs` and the mount's FUSE device, for a call on the daemon's own mount.
-struct Route {
+struct MountRoute {
     directory: PathBuf,
     device: Arc<OwnedFd>,
 }
@@ -178,26 +178,26 @@ impl DescriptorRevoker {
     }
 
     /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
-    fn cut_off(self: &Arc<Self>, id: NodeId, state: &Arc<StagedState>, means: Means, route: Route) -> bool {
+    fn cut_off(self: &Arc<Self>, id: NodeId, state: &Arc<StagedState>, means: CutOffMethod, route: MountRoute) -> bool {
         let Some(open) = self.opens.node(id) else { return true };
         let cut = &open.uses.cut;
         cut.cause.get_or_init(|| Arc::clone(state));
         // Without passthrough the daemon fails the reads itself.
-        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == Means::Revoke {
+        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == CutOffMethod::Revoke {
             cut.is_revoked.store(true, Ordering::SeqCst);
         }
         let is_revoked = cut.is_revoked.load(Ordering::SeqCst);
         let is_done =
-            is_revoked || means == Means::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
+            is_revoked || means == CutOffMethod::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
         if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
             return is_revoked;
         }
         let revoker = Arc::clone(self);
         self.aliases.pool.run(move || {
             let cut = &open.uses.cut;
-            match (revoker.call_alias(Target::Node(id, means), &route), means) {
-                (Ok(()), Means::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
-                (Ok(()), Means::Revoke) => {
+            match (revoker.call_alias(AliasTarget::Node(id, means), &route), means) {
+                (Ok(()), CutOffMethod::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
+                (Ok(()), CutOffMethod::Revoke) => {
                     log::warn!(
                         "a discarded value of tenant {} is emptied because its room is needed; the programs that have \
                          it open get EIO",
@@ -217,26 +217,26 @@ impl DescriptorRevoker {
         false
     }
 
-    fn call_alias(&self, target: Target, route: &Route) -> Result<()> {
+    fn call_alias(&self, target: AliasTarget, route: &MountRoute) -> Result<()> {
         let name = uuid::Uuid::new_v4().simple().to_string();
         let path = route.directory.join(&name);
         self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
-        let called = apart(route, None, || match target {
-            Target::Node(_, Means::RefuseWrites) => {
+        let called = call_in_isolated_thread(route, None, || match target {
+            AliasTarget::Node(_, CutOffMethod::RefuseWrites) => {
                 let [last_access, last_modification] =
                     [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
                 let times = Timestamps { last_access, last_modification };
                 rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
             }
-            Target::Node(_, Means::Revoke) => rustix::fs::lstat(&path).map(drop),
+            AliasTarget::Node(_, CutOffMethod::Revoke) => rustix::fs::lstat(&path).map(drop),
             // An O_PATH open asks for no attributes, which only the earlier daemon knew.
-            Target::Earlier(_) => {
+            AliasTarget::Earlier(_) => {
                 rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
             }
         });
         self.aliases.by_name.lock().remove(name.as_bytes());
         // A look-up that fails makes the kernel drop the alias.
-        drop(apart(route, None, || rustix::fs::lstat(&path).map(drop)));
+        drop(call_in_isolated_thread(route, None, || rustix::fs::lstat(&path).map(drop)));
         called
     }
 
@@ -247,16 +247,16 @@ impl DescriptorRevoker {
         call: impl FnOnce(&Path) -> rustix::io::Result<()> + Send,
     ) -> Result<()> {
         let (_, route) =
-            self.aliases.mount.get().and_then(|mount| mount.reach()).ok_or_else(Error::no_key)?;
-        apart(&route, Some(Number::of(kept)), || call(&route.directory))
+            self.aliases.mount.get().and_then(|mount| mount.revoker_and_route()).ok_or_else(Error::no_key)?;
+        call_in_isolated_thread(&route, Some(Number::of(kept)), || call(&route.directory))
     }
 
     /// The attributes and the generation that answer the LOOKUP of a name in `.fencefs`, if that is an alias.
     pub(super) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
         let target = *self.aliases.by_name.lock().get(name)?;
         let (id, means) = match target {
-            Target::Node(id, means) => (id, means),
-            Target::Earlier(ino) => return Some(Ok((FileAttr { ino, ..negative() }, Generation(1)))),
+            AliasTarget::Node(id, means) => (id, means),
+            AliasTarget::Earlier(ino) => return Some(Ok((FileAttr { ino, ..negative() }, Generation(1)))),
         };
         let attr = || {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
@@ -265,7 +265,7 @@ impl DescriptorRevoker {
         Some(
             self.lookups
                 .with_lookup(id, attr)
-                .map(|attr| (attr, Generation((means == Means::Revoke).into()))),
+                .map(|attr| (attr, Generation((means == CutOffMethod::Revoke).into()))),
         )
     }
 
@@ -278,8 +278,8 @@ impl DescriptorRevoker {
 
 /// Runs a system call on the daemon's own mount, in a thread that has none of the daemon's descriptors but `kept`.
 /// Otherwise a dying daemon would keep the FUSE device open while it waits for its own answer.
-fn apart(
-    route: &Route,
+fn call_in_isolated_thread(
+    route: &MountRoute,
     kept: Option<Number>,
     call: impl FnOnce() -> rustix::io::Result<()> + Send,
 ) -> Result<()> {

@@ -49,12 +49,12 @@ use crate::store::space::growth::Allocation;
 const WHOLE: Range<u64> = 0..u64::MAX;
 
 /// The file that a handle reads. `span` is the value's range in it, for an attached value that shares its file.
-struct Content {
+struct ReadSource {
     file: Arc<File>,
     span: Option<Span>,
 }
 
-impl Content {
+impl ReadSource {
     /// Translates a range of the value into a range of the file, clipped to the value's end.
     fn span_of(&self, offset: u64, bytes: u64) -> Span {
         self.span.map_or(Span { offset, bytes }, |span| {
@@ -66,12 +66,12 @@ impl Content {
 
 impl FileIo {
     /// Returns what a handle reads, after any early-answered write that overlaps `range`.
-    fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<Content> {
+    fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<ReadSource> {
         let own = handle.file.to_read(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
-        let moved = if span.is_some() { self.view.moved(&handle.open)? } else { None };
+        let moved = if span.is_some() { self.view.moved_record(&handle.open)? } else { None };
         let file = Arc::clone(moved.unwrap_or(own));
-        Ok(Content { file, span: span.filter(|_| moved.is_none()) })
+        Ok(ReadSource { file, span: span.filter(|_| moved.is_none()) })
     }
 
     /// READ through the page cache of the store's filesystem.
@@ -113,7 +113,7 @@ impl FileIo {
     pub(super) fn deliver<T: Deref<Target = [u8]>>(&self, handle: &Handle, data: T) -> Result<T> {
         // Checked after the read, since the write watch marks a value as discarded before it truncates the file.
         handle.check_whole()?;
-        self.keeps_edit(handle)?;
+        self.check_edit_fits_quota(handle)?;
         self.counters.get().read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
@@ -169,7 +169,7 @@ impl FileIo {
         self.counters.get().written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         drop(behind);
         if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
-            self.view.changed_behind(writing);
+            self.view.invalidate_new_inode(writing);
         }
         Ok(data.len() as u32)
     }
@@ -189,19 +189,19 @@ impl FileIo {
     }
 
     /// Returns a handle, or fails: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its edit outgrew the quota.
-    pub(super) fn kept_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
+    pub(super) fn usable_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
         let handle = self.opens.require_handle(fh)?;
-        handle.admitted().and_then(|()| self.keeps_edit(&handle)).map(|()| handle)
+        handle.admitted().and_then(|()| self.check_edit_fits_quota(&handle)).map(|()| handle)
     }
 
     /// Fails if the handle edits a value in place that has outgrown the quota.
-    fn keeps_edit(&self, handle: &Handle) -> Result<()> {
+    fn check_edit_fits_quota(&self, handle: &Handle) -> Result<()> {
         handle.edited().map_or(Ok(()), |id| self.capacity.keeps_edit(id))
     }
 
     /// Serves FALLOCATE. Space beyond the quota is refused at once. It may wait for another FALLOCATE or for evictions.
     pub(crate) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
-        let handle = self.kept_handle(fh)?;
+        let handle = self.usable_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let id = handle.written_node();
@@ -224,7 +224,7 @@ impl FileIo {
             _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
         };
         let offset = u64::try_from(offset).map_err(|_| outside())?;
-        let Content { file, span } = self.content(&*self.opens.require_handle(fh)?, &WHOLE)?;
+        let ReadSource { file, span } = self.content(&*self.opens.require_handle(fh)?, &WHOLE)?;
         match span {
             None => os::seek_hole(&*file, what, offset),
             // A value that is a range of a larger file counts as having no holes.

@@ -27,7 +27,7 @@ use crate::at_once::at_once;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::fuse::CLOCK_TICK;
-use crate::fuse::open_files::batch::Member;
+use crate::fuse::open_files::batch::BatchMember;
 use crate::fuse::open_files::parts::{Allowance, MOST_AHEAD, PART_BYTES, Part, Reader, Stream, overlap};
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::os::{self, Attr, Timespec, direct};
@@ -49,7 +49,7 @@ impl PartRead {
 }
 
 /// Whether the next write to a file will give it another time stamp than `stamp`.
-fn has_passed(stamp: Timespec, now: SystemTime) -> bool {
+fn is_older_than_precision(stamp: Timespec, now: SystemTime) -> bool {
     let precision = if stamp.nsec == 0 { WHOLE_SECONDS + CLOCK_TICK } else { CLOCK_TICK };
     now.duration_since(stamp.to_system_time()).is_ok_and(|age| age > precision)
 }
@@ -115,7 +115,7 @@ impl FileIo {
         let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.view.content_attr(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
         // An open with O_RDWR flags the record, which sets its ctime. So until the first edit, an old mtime is enough.
-        let shows_next_write = has_passed(ctime, now) || !was_edited && has_passed(mtime, now);
+        let shows_next_write = is_older_than_precision(ctime, now) || !was_edited && is_older_than_precision(mtime, now);
         let reader = Reader { stream, tenant: handle.open.home.number, size_bytes, ctime, mtime, was_edited };
         // A writer that has set these times is either still open now, or has written all its data.
         (shows_next_write && self.is_at_rest(handle)).then_some(reader)
@@ -156,7 +156,7 @@ impl FileIo {
     }
 
     /// Reads a file of a batch ahead, if it is fit for that. Returns `false` if its tenant has no room for the parts yet.
-    fn read_member_ahead(self: &Arc<Self>, member: Member) -> bool {
+    fn read_member_ahead(self: &Arc<Self>, member: BatchMember) -> bool {
         let Some(handle) = self.opens.handle(member.handle) else { return true };
         let reader = self.reader_of(&handle, Stream::Direct(member.handle));
         // A longer value is skipped, since its own read-ahead keeps the drive busy.
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn a_ctime_that_the_next_write_could_repeat_proves_nothing() {
         let has_passed_at = |nsec, ms| {
-            has_passed(Timespec { sec: 5, nsec }, SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
+            is_older_than_precision(Timespec { sec: 5, nsec }, SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
         };
         assert_eq!([4000, 5010, 5030].map(|ms| has_passed_at(1, ms)), [false, false, true]);
         assert_eq!([5030, 6010, 6030].map(|ms| has_passed_at(0, ms)), [false, false, true]);

@@ -21,7 +21,7 @@ impl FileIo {
     where
         Reply: FnOnce(Result<()>) + Send + 'static,
     {
-        let handle = match self.kept_handle(fh) {
+        let handle = match self.usable_handle(fh) {
             Ok(handle) => handle,
             Err(e) => return reply(Err(e)),
         };

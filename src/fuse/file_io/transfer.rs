@@ -20,7 +20,7 @@ use crate::at_once::at_once;
 use crate::error::{Error, Kind};
 use crate::fuse::open_files::parts::Stream;
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::open_files::progress::{Origin, Pattern};
+use crate::fuse::open_files::progress::{ReadOrigin, ReadPattern};
 use crate::fuse::open_files::request::{Position, WriteRequest};
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::reply::{Answer, errno};
@@ -57,20 +57,20 @@ impl FileIo {
             Some(flags) if flags & libc::O_DIRECT == 0 => {
                 return self.serve_buffered(handle, from.offset, size, false, reply);
             }
-            Some(_) => (Stream::Direct(from.fh.0), handle.progress.advance(&range, Origin::Direct, now)),
+            Some(_) => (Stream::Direct(from.fh.0), handle.progress.advance(&range, ReadOrigin::Direct, now)),
             None => {
                 let is_wide = self.opens.has_wide_window.load(Ordering::Relaxed);
-                let origin = if is_wide { Origin::WideCache } else { Origin::Cache };
+                let origin = if is_wide { ReadOrigin::WideCache } else { ReadOrigin::Cache };
                 (Stream::Cache(handle.open.node), handle.open.uses.fills.advance(&range, origin, now))
             }
         };
         // A reader that does not begin at the value's start relies on the read-ahead of the store's filesystem.
-        if flags.is_none() && (pattern == Pattern::Random || !self.fills_from_disk(&handle)) {
+        if flags.is_none() && (pattern == ReadPattern::Random || !self.fills_from_disk(&handle)) {
             return self.serve_buffered(handle, from.offset, size, true, reply);
         }
-        let parts = self.claim_parts(&handle, stream, &range, pattern == Pattern::Load);
+        let parts = self.claim_parts(&handle, stream, &range, pattern == ReadPattern::Load);
         if flags.is_some() && from.offset == 0 {
-            self.read_batch_ahead(&handle, from.fh.0, size.into(), pattern == Pattern::Load);
+            self.read_batch_ahead(&handle, from.fh.0, size.into(), pattern == ReadPattern::Load);
         }
         let Some(parts) = parts else {
             return self.read_on_pool(handle, Work::Load, move |io, handle| {
@@ -140,7 +140,7 @@ impl FileIo {
                 drop(data);
                 drop(charge);
             }),
-            Err(e) => reply.answer(Err(io.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
+            Err(e) => reply.answer(Err(io.fail_write(request.fh, Error::os("cannot buffer a write", e)))),
         }
     }
 
@@ -149,7 +149,7 @@ impl FileIo {
     }
 
     /// Fails the handle's staged value with `e`, because a write could not be made. Returns `e`.
-    fn miss_write(&self, fh: FileHandle, e: Error) -> Error {
+    fn fail_write(&self, fh: FileHandle, e: Error) -> Error {
         if let Some(writing) = self.pending_write_of(fh) {
             writing.integrity.fail(&e);
         }

@@ -27,12 +27,12 @@ impl RecordLender {
     /// `FENCEFS_IOC_LOOK_UP`.
     pub(crate) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, _) = load_ioctls::parse(argument)?;
-        let (dir, _) = self.searched(who, ino)?;
+        let (dir, _) = self.searchable_directory(who, ino)?;
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
             results.push(match self.published_in(dir, name) {
                 Err(e) if e.kind() == Kind::WouldWait => return Err(e),
-                found => self.counted(dir, name, found).map(|_| false),
+                found => self.errno_counting_miss(dir, name, found).map(|_| false),
             });
         }
         Ok(batch.answer(&results))
@@ -44,12 +44,12 @@ impl RecordLender {
         let (batch, number) = load_ioctls::parse(argument)?;
         let through = self.handles_for(who, ino)?;
         let channel = self.channels.get(number)?;
-        let (dir, credentials) = self.searched(who, ino)?;
+        let (dir, credentials) = self.searchable_directory(who, ino)?;
         let opener = self.opens.processes.opener(who);
         self.opens.activity.note(self.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
             self.reader.lend_value(id, opener, through, |file: &File, attr| {
-                self.opens.spare_descriptors(who, file)?;
+                self.opens.check_descriptor_limit(who, file)?;
                 self.access.may_access(&credentials, id, file, attr, READ)
             })
         };
@@ -64,7 +64,7 @@ impl RecordLender {
             }
             let lent = pace.of(|| self.published_in(dir, name)?.map_or(Ok(None), lend));
             channel.is_cold.fetch_or(!pace.is_quick(), Ordering::Relaxed);
-            results[place] = self.counted(dir, name, lent).map(|file| files.push(file)).map(|()| false);
+            results[place] = self.errno_counting_miss(dir, name, lent).map(|file| files.push(file)).map(|()| false);
             if results[place] == Err(libc::EAGAIN) {
                 break;
             }
@@ -82,7 +82,7 @@ impl RecordLender {
     }
 
     /// A request's directory and the caller's credentials, if it may search there. The kernel has checked the parents.
-    fn searched(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
+    fn searchable_directory(&self, who: Caller, ino: INodeNo) -> Result<(NodeId, Credentials)> {
         let dir = self.inodes.node(ino)?;
         let credentials = who.credentials();
         let attr = self.records.tenant_epoch_of(dir).and_then(|_| self.view.attr_of(dir, who))?.attr;
@@ -103,7 +103,7 @@ impl RecordLender {
     }
 
     /// Turns the outcome for a name into its errno, and counts a miss.
-    fn counted<T>(&self, dir: NodeId, name: &[u8], found: Result<Option<T>>) -> std::result::Result<T, i32> {
+    fn errno_counting_miss<T>(&self, dir: NodeId, name: &[u8], found: Result<Option<T>>) -> std::result::Result<T, i32> {
         let found = found.map_err(|_| libc::EAGAIN)?;
         found.ok_or(libc::ENOENT).inspect_err(|_| self.hits.count_batched_miss(dir, name))
     }

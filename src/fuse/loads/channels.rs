@@ -30,7 +30,7 @@ use crate::store::refused_loans::LoanRefusal;
 use crate::sync::{Mutex, spawn};
 
 /// How long a listener waits for its client.
-const PATIENCE: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+const CONNECT_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The most channels of one tenant, and how many of them may be waiting for their clients.
 const MOST_OF_TENANT: usize = 256;
 const MOST_WAITING: usize = 16;
@@ -44,7 +44,7 @@ pub(super) struct Channels {
     /// Opens records through the lending mount. It is set only if lending is on.
     handles: OnceLock<Arc<Handles>>,
     /// Each channel's tenant and stage, by its number.
-    all: Mutex<HashMap<u64, (u32, Stage)>>,
+    all: Mutex<HashMap<u64, (u32, ChannelStage)>>,
     /// Makes the count of unread descriptors and the send one step. It is taken before `all`.
     sending: Mutex<()>,
 }
@@ -52,7 +52,7 @@ pub(super) struct Channels {
 tables!(Channels { all });
 
 #[derive(Clone)]
-enum Stage {
+enum ChannelStage {
     /// The socket does not exist yet.
     Unbound,
     /// The socket exists, but does not listen yet.
@@ -98,7 +98,7 @@ fn send(socket: &OwnedFd, files: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
 impl Channels {
     pub(super) fn get(&self, number: u64) -> Result<Arc<Channel>> {
         match self.all.lock().get(&number) {
-            Some((_, Stage::Open(channel))) => Ok(Arc::clone(channel)),
+            Some((_, ChannelStage::Open(channel))) => Ok(Arc::clone(channel)),
             _ => Err(Error::os("no such channel", Errno::NOTCONN)),
         }
     }
@@ -124,7 +124,7 @@ impl Channels {
         let all = self.all.lock();
         let tenant = all.get(&number).map(|(tenant, _)| *tenant);
         let unread = all.values().map(|(of, stage)| match stage {
-            Stage::Open(channel) if Some(*of) == tenant => channel.unread(),
+            ChannelStage::Open(channel) if Some(*of) == tenant => channel.unread(),
             _ => 0,
         });
         unread.sum()
@@ -133,21 +133,21 @@ impl Channels {
     /// Takes a number for a new channel, if the limits allow one.
     fn begin(&self, tenant: u32) -> Result<u64> {
         let mut all = self.all.lock();
-        all.retain(|_, (_, stage)| !matches!(stage, Stage::Open(channel) if channel.is_closed()));
+        all.retain(|_, (_, stage)| !matches!(stage, ChannelStage::Open(channel) if channel.is_closed()));
         let own = || all.values().filter(|(of, _)| *of == tenant);
         if own().count() >= MOST_OF_TENANT
-            || own().filter(|(_, stage)| !matches!(stage, Stage::Open(_))).count() >= MOST_WAITING
+            || own().filter(|(_, stage)| !matches!(stage, ChannelStage::Open(_))).count() >= MOST_WAITING
             || all.len() as u64 >= process::descriptor_limit() / 8
         {
             return Err(Error::os("there are too many channels", Errno::BUSY));
         }
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-        all.insert(high ^ low, (tenant, Stage::Unbound));
+        all.insert(high ^ low, (tenant, ChannelStage::Unbound));
         Ok(high ^ low)
     }
 
     /// Moves a channel to its next stage, or ends it.
-    fn set(&self, number: u64, stage: Option<Stage>) {
+    fn set_stage(&self, number: u64, stage: Option<ChannelStage>) {
         let mut all = self.all.lock();
         let tenant = all.remove(&number).map(|(tenant, _)| tenant);
         all.extend(tenant.zip(stage).map(|entry| (number, entry)));
@@ -189,12 +189,12 @@ impl RecordLender {
                 log::debug!("cannot make a channel: {e}");
                 Error::os("cannot make a channel", Errno::BUSY)
             }));
-            lender.channels.set(number, Some(Stage::Listening));
+            lender.channels.set_stage(number, Some(ChannelStage::Listening));
             let opened = listener.ok().and_then(|listener| lender.accept(number, &listener).ok());
-            opened.unwrap_or_else(|| lender.channels.set(number, None));
+            opened.unwrap_or_else(|| lender.channels.set_stage(number, None));
         };
         if spawn("fencefs-channel", meet).is_err() {
-            self.channels.set(number, None);
+            self.channels.set_stage(number, None);
         }
     }
 
@@ -218,7 +218,7 @@ impl RecordLender {
     }
 
     fn accept(&self, number: u64, listener: &OwnedFd) -> rustix::io::Result<()> {
-        if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&PATIENCE))? == 0 {
+        if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&CONNECT_WAIT))? == 0 {
             return Err(Errno::TIMEDOUT);
         }
         let connection = net::accept_with(listener, SocketFlags::CLOEXEC)?;
@@ -226,7 +226,7 @@ impl RecordLender {
             net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         net::shutdown(&own, net::Shutdown::Read)?;
         let channel = Channel { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
-        self.channels.set(number, Some(Stage::Open(Arc::new(channel))));
+        self.channels.set_stage(number, Some(ChannelStage::Open(Arc::new(channel))));
         send(&connection, &[theirs.as_fd()])
     }
 
@@ -234,8 +234,8 @@ impl RecordLender {
     pub(crate) fn socket_named(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
         let number = u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()?;
         match (&mut self.channels.all.lock().get_mut(&number)?.1, is_made) {
-            (stage @ Stage::Unbound, true) => *stage = Stage::Bound,
-            (Stage::Bound | Stage::Listening, false) => {}
+            (stage @ ChannelStage::Unbound, true) => *stage = ChannelStage::Bound,
+            (ChannelStage::Bound | ChannelStage::Listening, false) => {}
             _ => return None,
         }
         Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
@@ -243,6 +243,6 @@ impl RecordLender {
 
     /// Whether a socket is being bound. That takes requests which only this daemon can answer.
     pub(crate) fn is_binding(&self) -> bool {
-        self.channels.all.lock().values().any(|(_, stage)| matches!(stage, Stage::Unbound | Stage::Bound))
+        self.channels.all.lock().values().any(|(_, stage)| matches!(stage, ChannelStage::Unbound | ChannelStage::Bound))
     }
 }

@@ -17,7 +17,7 @@ use crate::store::NodeId;
 
 impl DirectoryEditor {
     /// The write of an inode that O_TMPFILE has made, and that was never linked.
-    pub(super) fn unnamed(&self, id: NodeId) -> Option<Arc<PendingWrite>> {
+    pub(super) fn unnamed_write(&self, id: NodeId) -> Option<Arc<PendingWrite>> {
         let writing = self.opens.node(id)?.writing.clone()?;
         (writing.state(|write| write.origin.is_some()) && !writing.integrity.is_published())
             .then_some(writing)
@@ -27,7 +27,7 @@ impl DirectoryEditor {
     pub(crate) fn link(self: &Arc<Self>, locked: Locked, ino: INodeNo, new: RequestName, reply: ReplyEntry) {
         let who = locked.who;
         let id = self.inodes.node_or_nowhere(ino);
-        let Some(writing) = self.unnamed(id) else {
+        let Some(writing) = self.unnamed_write(id) else {
             // A link into another directory stands for a copy, which programs make on EXDEV. Within one directory they expect no
             // EXDEV, and fall back on EPERM (docs/clients.md names them).
             return reply.error(match (self.inodes.node(ino), self.inodes.node(new.parent)) {

@@ -25,7 +25,7 @@ use crate::workers::BRIEF_CHANGE;
 use crate::workers::pool::Work;
 
 /// One call of the ioctl.
-struct Linking {
+struct LinkCall {
     who: Caller,
     process: Process,
     /// The file on whose descriptor the ioctl was called.
@@ -78,7 +78,7 @@ impl DirectoryEditor {
         });
     }
 
-    fn begin_linking(&self, who: Caller, fh: FileHandle, argument: &[u8]) -> Result<Linking> {
+    fn begin_linking(&self, who: Caller, fh: FileHandle, argument: &[u8]) -> Result<LinkCall> {
         let through = self.opens.require_handle(fh)?.open.writing.clone();
         let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
         let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
@@ -86,11 +86,11 @@ impl DirectoryEditor {
         let batch = LinkBatch::parse(argument)?;
         let process = self.opens.processes.of(who);
         let longest_name = longest_fuse_name();
-        Ok(Linking { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
+        Ok(LinkCall { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
     }
 
     /// Links the files that have no result yet. Fails only if the request must run again, after a fence or a lost race.
-    fn link_rest(self: &Arc<Self>, call: &Arc<Linking>) -> Result<()> {
+    fn link_rest(self: &Arc<Self>, call: &Arc<LinkCall>) -> Result<()> {
         let done = call.errors.lock().len();
         let pace = Pace::new(BRIEF_CHANGE);
         let mut has_prepared = false;
@@ -109,7 +109,7 @@ impl DirectoryEditor {
     }
 
     /// Has other threads prepare the links from `first` on, so that their waits for the disk overlap.
-    fn prepare_links(self: &Arc<Self>, call: &Arc<Linking>, first: usize) {
+    fn prepare_links(self: &Arc<Self>, call: &Arc<LinkCall>, first: usize) {
         for place in first..call.batch.links.len() {
             let editor = Arc::clone(self);
             let call = Arc::downgrade(call);
@@ -120,7 +120,7 @@ impl DirectoryEditor {
         }
     }
 
-    fn prepare_link(&self, call: &Linking, link: &Link) -> Result<()> {
+    fn prepare_link(&self, call: &LinkCall, link: &Link) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
         writing.await_write();
         // If the value is locked, its link has begun, and needs no preparation.
@@ -128,14 +128,14 @@ impl DirectoryEditor {
         self.writer.prepare_to_link(&mut staged, call.dir, &link.name)
     }
 
-    fn link_one(&self, call: &Linking, link: &Link) -> Result<()> {
+    fn link_one(&self, call: &LinkCall, link: &Link) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
         self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &*link.name))
     }
 
     /// The unnamed file of a link, if the caller may give it that name.
-    fn file_to_link(&self, call: &Linking, Link { inode, name }: &Link) -> Result<Arc<PendingWrite>> {
-        let writing = self.unnamed(self.inodes.node(INodeNo(*inode))?).ok_or_else(not_own)?;
+    fn file_to_link(&self, call: &LinkCall, Link { inode, name }: &Link) -> Result<Arc<PendingWrite>> {
+        let writing = self.unnamed_write(self.inodes.node(INodeNo(*inode))?).ok_or_else(not_own)?;
         let origin = call.through.state(|write| write.origin);
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
             return Err(not_own());

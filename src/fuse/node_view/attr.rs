@@ -45,7 +45,7 @@ impl NodeView {
             }
             // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
             (Some(open), _) => return self.open_attr(&open),
-            (None, Some(held)) => NodeAttr { kind: held.kind, attr: os::stat(&*held.file)?, links: 1 },
+            (None, Some(kept_open)) => NodeAttr { kind: kept_open.kind, attr: os::stat(&*kept_open.file)?, links: 1 },
             (None, None) => {
                 let successor = self.tree.successor(id).ok_or_else(Error::lost_key)?;
                 self.tree.attr(successor)?.ok_or_else(Error::raced)?
@@ -94,7 +94,7 @@ impl NodeView {
 
     /// Like [`Self::written_attr`], for a caller that needs only the length, and so waits for no write.
     pub(crate) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
-        let attr = self.value_attr(id, writing.file.measure()?, self.tree.is_named(writing.node));
+        let attr = self.value_attr(id, writing.file.attr_without_waiting()?, self.tree.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
     }
 
@@ -149,7 +149,7 @@ impl NodeView {
     pub(crate) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
         let file = open.file.settled()?;
         let Some(span) = open.span else { return os::stat(&**file) };
-        match self.moved(open)? {
+        match self.moved_record(open)? {
             Some(moved) => os::stat(&**moved),
             None => {
                 let attr = os::stat(&**file)?;
@@ -161,7 +161,7 @@ impl NodeView {
     }
 
     /// The record that an attached value was copied into since its open. Readers switch to it, so they see edits in place.
-    pub(crate) fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
+    pub(crate) fn moved_record<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
             && !self.records.is_attached(open.node)
             && self.tree.is_named(open.node)
@@ -173,7 +173,7 @@ impl NodeView {
     }
 
     /// Invalidates the inode of a value that was changed through the inode that it has replaced.
-    pub(crate) fn changed_behind(&self, writing: &PendingWrite) {
+    pub(crate) fn invalidate_new_inode(&self, writing: &PendingWrite) {
         self.cache.forget_attributes(writing.node);
         // Do not wait for this invalidation: the kernel holds the writer's inode lock, which an earlier one may need.
         let ino = self.inodes.number(writing.node);

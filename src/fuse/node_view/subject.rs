@@ -85,7 +85,7 @@ impl NodeView {
             _ if self.tree.is_named(id) => None,
             // The mount must never change an attached file, even after it has lost its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.ignoring_data())),
-            None => self.retries.found(who, id).map(|held| held.file),
+            None => self.retries.found(who, id).map(|kept_open| kept_open.file),
         };
         self.unpublished(who, id)
             .map(Subject::Staged)
@@ -146,11 +146,11 @@ impl NodeView {
     /// Fails with EEXIST if a key or a staged write has the name. The writes are checked first, since a publication links
     /// the key before it ends the write.
     pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
-        self.refuse_beside(&self.writes.at(at.dir, &*at.name), at)
+        self.refuse_if_exists(&self.writes.at(at.dir, &*at.name), at)
     }
 
     /// Fails with EEXIST if a key has the name, or anything is `written` under it.
-    pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
+    pub(crate) fn refuse_if_exists(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
         if !written.is_empty() || self.records.child(at.dir, &at.name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }

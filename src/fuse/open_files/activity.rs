@@ -8,19 +8,19 @@ use parking_lot::Mutex;
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
-struct Use {
+struct TenantUse {
     tenant: u32,
     at: Instant,
 }
 
 /// The latest use of any file, and the latest use by a different tenant than that one.
 #[derive(Default)]
-pub(in crate::fuse) struct Activity(Mutex<[Option<Use>; 2]>);
+pub(in crate::fuse) struct Activity(Mutex<[Option<TenantUse>; 2]>);
 
 impl Activity {
     pub(in crate::fuse) fn note(&self, tenant: u32, now: Instant) {
         let [latest, other] = &mut *self.0.lock();
-        let before = latest.replace(Use { tenant, at: now });
+        let before = latest.replace(TenantUse { tenant, at: now });
         if before.is_some_and(|before| before.tenant != tenant) {
             *other = before;
         }

@@ -30,7 +30,7 @@ pub(crate) enum Source {
 }
 
 /// An open inode's id in [`MappedPages`], once it has pages there. The lock around it orders writes and cache fills.
-pub(super) type Tracked = Option<u64>;
+pub(super) type TrackedInodeId = Option<u64>;
 
 #[derive(PartialEq, Eq, Hash)]
 struct Page {
@@ -68,7 +68,7 @@ fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
 
 impl MappedPages {
     /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
-    pub(crate) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize, data: Option<&[u8]>) {
+    pub(crate) fn note_fill(&self, tracked: &mut TrackedInodeId, offset: u64, length: usize, data: Option<&[u8]>) {
         let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
         let mut known = self.pages.lock();
         let mut copies = data.map(|data| data.chunks(page_size()));
@@ -81,7 +81,7 @@ impl MappedPages {
     /// Records a WRITE that is about to happen, and returns the bytes to write for it.
     pub(crate) fn merge<'a>(
         &self,
-        tracked: Tracked,
+        tracked: TrackedInodeId,
         file: &File,
         source: Source,
         offset: u64,

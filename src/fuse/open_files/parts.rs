@@ -58,7 +58,7 @@ pub(crate) struct Part {
     pub(crate) data: OnceLock<Option<AlignedBuffer>>,
 }
 
-struct Entry {
+struct PartEntry {
     reader: Reader,
     part: Arc<Part>,
     last_request: Instant,
@@ -68,7 +68,7 @@ struct Entry {
 
 /// The parts that one READ request needs, and those that it causes to be read ahead.
 #[derive(Default)]
-pub(crate) struct Claim {
+pub(crate) struct ClaimedParts {
     /// The parts that have the request's bytes, or none if there is no room for them.
     pub(crate) needed: Vec<Arc<Part>>,
     /// New parts that follow the needed ones, and that other threads are to read.
@@ -76,14 +76,14 @@ pub(crate) struct Claim {
 }
 
 #[derive(Default)]
-pub(crate) struct Parts(Mutex<Table>);
+pub(crate) struct Parts(Mutex<PartTable>);
 
 tables!(Parts { 0 });
 
 #[derive(Default)]
-struct Table(Vec<Entry>);
+struct PartTable(Vec<PartEntry>);
 
-tables!(Table { 0 });
+tables!(PartTable { 0 });
 
 /// The bytes that two ranges have in common.
 pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
@@ -99,7 +99,7 @@ impl Parts {
         request: &Range<u64>,
         allowed: Allowance,
         now: Instant,
-    ) -> Claim {
+    ) -> ClaimedParts {
         let mut table = self.0.lock();
         for entry in table.0.iter_mut().filter(|entry| entry.reader == reader) {
             entry.last_request = now;
@@ -107,13 +107,13 @@ impl Parts {
             entry.is_spent |= request.start > entry.part.range.end + 2 * PART_BYTES;
         }
         table.drop_unwanted(now);
-        let mut claim = Claim::default();
+        let mut claim = ClaimedParts::default();
         let mut next = request.start;
         while next < request.end {
             // The limit beside a neighbour does not apply to the request's own bytes, which must be read in any case.
             let own = Allowance { has_neighbour: false, ..allowed };
             let found = table.find(reader, next).or_else(|| table.add(reader, next, own, now));
-            let Some(at) = found else { return Claim::default() };
+            let Some(at) = found else { return ClaimedParts::default() };
             let entry = &mut table.0[at];
             next = entry.part.range.end;
             entry.is_spent |= request.end >= next;
@@ -165,10 +165,10 @@ impl Parts {
     }
 }
 
-impl Table {
+impl PartTable {
     /// Drops spent and expired parts. A part stays, and counts against the limits, while a thread or a request uses it.
     fn drop_unwanted(&mut self, now: Instant) {
-        let is_wanted = |entry: &Entry| !entry.is_spent && now < entry.last_request + KEPT_FOR;
+        let is_wanted = |entry: &PartEntry| !entry.is_spent && now < entry.last_request + KEPT_FOR;
         self.0.retain(|entry| is_wanted(entry) || Arc::strong_count(&entry.part) > 1);
     }
 
@@ -188,7 +188,7 @@ impl Table {
             return None;
         }
         let part = Arc::new(Part { range: start..end, data: OnceLock::new() });
-        self.0.push(Entry { reader, part, last_request: now, is_spent: false });
+        self.0.push(PartEntry { reader, part, last_request: now, is_spent: false });
         Some(self.0.len() - 1)
     }
 }
@@ -211,7 +211,7 @@ mod tests {
         }
     }
 
-    fn count(claim: Claim) -> usize {
+    fn count(claim: ClaimedParts) -> usize {
         claim.needed.len() + claim.ahead.len()
     }
 

@@ -8,7 +8,7 @@ use super::value_file::ValueFile;
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::writes::rules::{self, OpenFacts, OpenRule, Relation, Visibility};
-use crate::fuse::writes::state::{Action, Content, Event, Intent, LastClose, Release, Truncation, Write};
+use crate::fuse::writes::state::{Action, ContentSample, Event, Intent, LastClose, Release, Truncation, Write};
 use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
 use crate::os::process::{self, ExitWatch, Process};
@@ -52,10 +52,10 @@ impl Drop for PendingWrite {
     }
 }
 
-impl From<&Attr> for Content {
-    fn from(attr: &Attr) -> Content {
+impl From<&Attr> for ContentSample {
+    fn from(attr: &Attr) -> ContentSample {
         let mtime_nanos = i128::from(attr.mtime.sec) * 1_000_000_000 + i128::from(attr.mtime.nsec);
-        Content { size_bytes: attr.size_bytes, mtime_nanos }
+        ContentSample { size_bytes: attr.size_bytes, mtime_nanos }
     }
 }
 
@@ -108,7 +108,7 @@ impl Writes {
         flags: Flags,
         writes: &[Arc<PendingWrite>],
     ) -> Option<&Arc<PendingWrite>> {
-        let joins = |writing: &&Arc<PendingWrite>| writing.decide(rules::joins_overwrite, who, flags);
+        let joins = |writing: &&Arc<PendingWrite>| writing.apply_rule(rules::joins_overwrite, who, flags);
         let whole = writes.iter().filter(|writing| !writing.is_created() && !writing.integrity.is_doomed());
         whole.filter(joins).max_by_key(|writing| writing.state(|write| write.thread == who.tid))
     }
@@ -215,7 +215,7 @@ impl PendingWrite {
     pub(crate) fn check_unlink(&self, who: Caller) {
         // A daemon that may not trace the caller assumes an unlink, so that the engine that replaces the pool can start.
         if self.state(rules::is_pool) && calling_thread::is_unlinking(who.tid) != Some(false) {
-            self.step(Event::GivenUp);
+            self.step(Event::UnlinkAttempted);
         }
     }
 
@@ -259,7 +259,7 @@ impl PendingWrite {
     pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
-        let content = attr.map(Content::from).unwrap_or_default();
+        let content = attr.map(ContentSample::from).unwrap_or_default();
         self.step(Event::Released(Release { opened_by, content, is_opener_killed, is_inode_in_use }))
     }
 
@@ -269,7 +269,7 @@ impl PendingWrite {
     }
 
     /// Evaluates `rule` for the caller's open. The file's length is read only if the result depends on it.
-    pub(crate) fn decide(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
+    pub(crate) fn apply_rule(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
         let process = self.processes.of(who);
         let opens = [false, true].map(|is_empty| OpenFacts { flags, process, thread: who.tid, is_empty });
         let [with_data, when_empty] = self.state(|write| opens.map(|open| rule(write, open)));
@@ -279,7 +279,7 @@ impl PendingWrite {
     /// Adds a handle and returns `true` if the open is another thread's O_TRUNC that shares the value. Nothing is
     /// truncated: the value was empty, and what the other threads write from now on counts as written after this open.
     pub(crate) fn share(&self, who: Caller, flags: Flags) -> bool {
-        self.decide(rules::shares, who, flags) && self.step(Event::SharedWith(who.tid)) != Action::Refuse
+        self.apply_rule(rules::shares, who, flags) && self.step(Event::SharedWith(who.tid)) != Action::Refuse
     }
 
     /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
@@ -287,7 +287,7 @@ impl PendingWrite {
         if self.share(who, flags) {
             return Ok(());
         }
-        if self.decide(rules::is_second_put, who, flags) {
+        if self.apply_rule(rules::is_second_put, who, flags) {
             // The value was empty when the caller chose to join it, but has data now.
             return Err(Error::raced());
         }

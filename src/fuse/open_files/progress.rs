@@ -15,7 +15,7 @@ const HEADER_BYTES: u64 = 256 << 10;
 const SHORT_READ_BYTES: u64 = PART_BYTES / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pattern {
+pub(crate) enum ReadPattern {
     /// The request does not continue a read from the value's start.
     Random,
     /// The request continues such a read, but the reader has asked for too little, or too slowly, for read-ahead.
@@ -25,7 +25,7 @@ pub(crate) enum Pattern {
 
 /// Where a reader's requests come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ReadOrigin {
     Direct,
     Cache,
     /// A page cache that reads a whole part for one fault in a map.
@@ -34,45 +34,45 @@ pub(crate) enum Origin {
 
 /// Follows the requests of one descriptor with O_DIRECT, or those that fill one inode's cache.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<Run>);
+pub(crate) struct Progress(Mutex<SequentialRun>);
 
 #[derive(Default)]
-struct Run {
+struct SequentialRun {
     reached: u64,
     last_request: Option<Instant>,
     has_paused: bool,
 }
 
 impl Progress {
-    pub(crate) fn advance(&self, request: &Range<u64>, origin: Origin, now: Instant) -> Pattern {
-        let fills_cache = origin != Origin::Direct;
+    pub(crate) fn advance(&self, request: &Range<u64>, origin: ReadOrigin, now: Instant) -> ReadPattern {
+        let fills_cache = origin != ReadOrigin::Direct;
         let mut run = self.0.lock();
         if request.start == 0 {
-            *run = Run::default();
+            *run = SequentialRun::default();
         }
         let bytes = request.end - request.start;
         let slack = if fills_cache { run.reached.max(2 * bytes).min(MOST_REORDERED_BYTES) } else { 0 };
         if request.start.abs_diff(run.reached) > slack {
-            return Pattern::Random;
+            return ReadPattern::Random;
         }
         run.reached = request.end;
         run.has_paused |= run.last_request.replace(now).is_some_and(|last| now >= last + KEPT_FOR);
         let is_long = match origin {
-            Origin::Direct => bytes > SHORT_READ_BYTES,
-            Origin::Cache => request.end > HEADER_BYTES,
-            Origin::WideCache => request.end > PART_BYTES,
+            ReadOrigin::Direct => bytes > SHORT_READ_BYTES,
+            ReadOrigin::Cache => request.end > HEADER_BYTES,
+            ReadOrigin::WideCache => request.end > PART_BYTES,
         };
-        if is_long && !run.has_paused { Pattern::Load } else { Pattern::InOrder }
+        if is_long && !run.has_paused { ReadPattern::Load } else { ReadPattern::InOrder }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Origin::{Cache, Direct, WideCache};
-    use super::Pattern::{InOrder, Load, Random};
+    use super::ReadOrigin::{Cache, Direct, WideCache};
+    use super::ReadPattern::{InOrder, Load, Random};
     use super::*;
 
-    fn patterns<const N: usize>(origin: Origin, bytes: u64, steps: [u64; N]) -> [Pattern; N] {
+    fn patterns<const N: usize>(origin: ReadOrigin, bytes: u64, steps: [u64; N]) -> [ReadPattern; N] {
         let progress = Progress::default();
         let now = Instant::now();
         steps.map(|step| progress.advance(&(step * bytes..(step + 1) * bytes), origin, now))

@@ -39,7 +39,7 @@ pub(crate) struct Retry {
     until: Instant,
     /// An overwrite that is open on its own inode before the kernel knows of it.
     pub(crate) reserved: Option<OpenedFile>,
-    pub(crate) held: Option<Held>,
+    pub(crate) kept_open: Option<Held>,
 }
 
 /// The value that a retry's lookup has found, which is kept open for the rest of the call.
@@ -65,16 +65,16 @@ impl Retries {
     }
 
     /// The value that the lookup of the caller's retry has found, if that is `id`.
-    pub(crate) fn held(&self, who: Caller, id: NodeId) -> Option<Held> {
+    pub(crate) fn kept_open(&self, who: Caller, id: NodeId) -> Option<Held> {
         (who.arrival != Arrival::First)
-            .then(|| self.with(who, |r| r.held.clone()))?
-            .filter(|held| held.node == id)
+            .then(|| self.with(who, |r| r.kept_open.clone()))?
+            .filter(|kept_open| kept_open.node == id)
     }
 
     /// The value that is kept open for the caller's retry, unless a removal has taken it or its record is invalid.
     pub(crate) fn found(&self, who: Caller, id: NodeId) -> Option<Held> {
-        let is_sound = |held: &Held| held.staged.is_some() || store::is_sound(&held.file);
-        self.held(who, id).filter(|held| !held.is_removed() && is_sound(held))
+        let is_sound = |kept_open: &Held| kept_open.staged.is_some() || store::is_sound(&kept_open.file);
+        self.kept_open(who, id).filter(|kept_open| !kept_open.is_removed() && is_sound(kept_open))
     }
 
     /// The overwrite that is reserved for the caller's retry. If it was discarded since, the caller opens a replaced key.
@@ -99,8 +99,8 @@ impl Retries {
     }
 
     #[cfg(test)]
-    pub(crate) fn forget_held(&self) {
-        self.threads.lock().values_mut().for_each(|retry| retry.held = None);
+    pub(crate) fn forget_kept_open(&self) {
+        self.threads.lock().values_mut().for_each(|retry| retry.kept_open = None);
     }
 
     /// Gives a thread a ticket. Returns the open that was reserved for its earlier ticket, which the caller must undo.
@@ -110,7 +110,7 @@ impl Retries {
         ticket: Ticket,
         reserved: Option<OpenedFile>,
     ) -> Option<OpenedFile> {
-        let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, held: None };
+        let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, kept_open: None };
         let earlier = self.threads.lock().insert(tid, retry);
         earlier?.reserved
     }

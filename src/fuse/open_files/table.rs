@@ -15,8 +15,8 @@ use crate::format::legacy::Span;
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::fuse::open_files::activity::Activity;
-use crate::fuse::open_files::batch::{Member, UnreadFiles};
-use crate::fuse::open_files::mapped_pages::{MappedPages, Tracked};
+use crate::fuse::open_files::batch::{BatchMember, UnreadFiles};
+use crate::fuse::open_files::mapped_pages::{MappedPages, TrackedInodeId};
 use crate::fuse::open_files::parts::{Parts, Stream};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::progress::Progress;
@@ -51,12 +51,12 @@ pub(crate) struct OpenInode {
     pub(crate) backing: Option<Backing>,
     /// The write that created this inode, if the inode has been open ever since.
     pub(crate) writing: Option<Arc<PendingWrite>>,
-    pub(crate) uses: Uses,
+    pub(crate) uses: InodeUsage,
 }
 
 /// The counts and flags of an open inode that change while it is open.
 #[derive(Default)]
-pub(crate) struct Uses {
+pub(crate) struct InodeUsage {
     opens: AtomicU32,
     /// Handles that only read.
     readers: AtomicU32,
@@ -65,9 +65,9 @@ pub(crate) struct Uses {
     /// The value has been changed in place since the inode was opened.
     pub(crate) was_edited: AtomicBool,
     /// The inode's value was empty when it was opened, and is protected from eviction as a possible lock file.
-    pub(crate) is_held: AtomicBool,
-    pub(crate) cached_pages: Mutex<Tracked>,
-    pub(crate) cut: Cut,
+    pub(crate) is_protected: AtomicBool,
+    pub(crate) cached_pages: Mutex<TrackedInodeId>,
+    pub(crate) cut: CutOffProgress,
     /// Follows the requests that fill the inode's cache.
     pub(crate) fills: Progress,
     /// Whether the record was missing from the store's page cache at the first request that filled the inode's cache.
@@ -76,7 +76,7 @@ pub(crate) struct Uses {
 
 /// The progress of cutting an inode's descriptors off from a discarded value (`cut_off/`).
 #[derive(Default)]
-pub(crate) struct Cut {
+pub(crate) struct CutOffProgress {
     /// The inode has had a handle that can read.
     pub(crate) is_readable: AtomicBool,
     /// The value's state, once the write watch has discarded it.
@@ -178,8 +178,8 @@ impl Handle {
     }
 
     /// The handle's entry in its opener's read-ahead batch. `number` is the handle's own number.
-    pub(crate) fn in_batch(&self, number: u64) -> Member {
-        Member { tenant: self.open.home.number, thread: self.opened_by, handle: number }
+    pub(crate) fn in_batch(&self, number: u64) -> BatchMember {
+        BatchMember { tenant: self.open.home.number, thread: self.opened_by, handle: number }
     }
 
     /// Fails if the handle's file is a staged value that may have lost data, or a discarded value that is being emptied.
@@ -268,7 +268,7 @@ impl OpenFileTable {
     }
 
     /// Fails with EMFILE if opening `file` has taken a descriptor that must be left for closes or for other clients.
-    pub(in crate::fuse) fn spare_descriptors(&self, who: Caller, file: &File) -> Result<()> {
+    pub(in crate::fuse) fn check_descriptor_limit(&self, who: Caller, file: &File) -> Result<()> {
         let client = self.client(who);
         let mut tables = self.tables.lock();
         tables.clients.free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
@@ -288,11 +288,11 @@ impl OpenFileTable {
 
     /// Returns the handle that a request names, or the error to answer with.
     pub(crate) fn require_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
-        self.handle(fh.0).ok_or_else(|| self.missing(fh.0))
+        self.handle(fh.0).ok_or_else(|| self.unknown_handle_error(fh.0))
     }
 
     /// The error for an unknown handle number, which depends on whether an earlier daemon gave the number out.
-    fn missing(&self, number: u64) -> Error {
+    fn unknown_handle_error(&self, number: u64) -> Error {
         match self.incarnation.unmark(number) {
             Some(_) => Error::new(Kind::Io(libc::EBADF), "no such open file"),
             None => of_an_earlier_daemon(),

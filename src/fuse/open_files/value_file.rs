@@ -16,12 +16,12 @@ use crate::os::{self, Attr};
 pub(crate) struct ValueFile {
     file: Arc<File>,
     /// `None` for a file whose writes are never answered early.
-    behind: Option<Arc<Behind>>,
+    behind: Option<Arc<WriteBehind>>,
 }
 
 /// Tracks the one write of a value that was answered to the kernel but has not reached the file yet.
 #[derive(Default)]
-struct Behind {
+struct WriteBehind {
     change: Mutex<Option<Change>>,
     ended: Condvar,
 }
@@ -30,7 +30,7 @@ struct Behind {
 type Change = Range<u64>;
 
 /// A write that is answered already. It ends when this is dropped.
-pub(crate) struct AnsweredWrite<'a>(&'a Behind);
+pub(crate) struct AnsweredWrite<'a>(&'a WriteBehind);
 
 impl Drop for AnsweredWrite<'_> {
     fn drop(&mut self) {
@@ -83,16 +83,16 @@ impl ValueFile {
 
     /// Like [`Self::awaited`], but fails instead of blocking the event loop, so that the request is repeated on the pool.
     pub(crate) fn settled(&self) -> Result<&Arc<File>> {
-        self.after(|_| true)
+        self.after_write_if(|_| true)
     }
 
     /// Like [`Self::settled`], but waits only for a write that overlaps `range`.
     pub(crate) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
-        self.after(|change| !overlap(change, range).is_empty())
+        self.after_write_if(|change| !overlap(change, range).is_empty())
     }
 
     /// Returns the file's attributes without waiting. Only the length takes an unfinished answered write into account.
-    pub(crate) fn measure(&self) -> Result<Attr> {
+    pub(crate) fn attr_without_waiting(&self) -> Result<Attr> {
         let written_end = self.behind.as_ref().and_then(|behind| Some(behind.change.lock().as_ref()?.end));
         let attr = os::stat(&*self.file)?;
         Ok(Attr { size_bytes: attr.size_bytes.max(written_end.unwrap_or(0)), ..attr })
@@ -103,7 +103,7 @@ impl ValueFile {
         &self.file
     }
 
-    fn after(&self, matters: impl Fn(&Change) -> bool) -> Result<&Arc<File>> {
+    fn after_write_if(&self, matters: impl Fn(&Change) -> bool) -> Result<&Arc<File>> {
         if self.has_change(&matters) {
             may_wait()?;
             self.wait_while(matters);
@@ -137,7 +137,7 @@ mod tests {
         let _write = file.begin_answered_write(written).unwrap();
         assert!(at_once(|| file.settled()).is_err() && file.begin_answered_write(0..1).is_none());
         let reads = ranges.map(|range| at_once(|| file.to_read(&range)).is_err());
-        (file.measure().unwrap().size_bytes, reads)
+        (file.attr_without_waiting().unwrap().size_bytes, reads)
     }
 
     #[test]

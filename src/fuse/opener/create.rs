@@ -6,7 +6,7 @@ use fuser::ReplyCreate;
 
 use super::FileOpener;
 use super::handles::{OpenReply, Opening};
-use super::overwrite::Value;
+use super::overwrite::OpenValue;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::NO_CACHE;
 use crate::fuse::access::entry::{NamedEntry, RequestName};
@@ -97,7 +97,7 @@ impl FileOpener {
             && rules::is_temporary(&at.name, op.flags);
         let staged = match written.first() {
             Some(first) => {
-                self.stage_replacement(op.who, &Value::of(first.node, first.file.ignoring_data())?, at)?
+                self.stage_replacement(op.who, &OpenValue::from_file(first.node, first.file.ignoring_data())?, at)?
             }
             None => self.stage_new_key(op.who, at, mode, is_temporary)?,
         };
@@ -120,7 +120,7 @@ impl FileOpener {
                 let seen = writing.visibility(who);
                 writing.state(|write| rules::refuses_exclusive(write, seen))
             });
-            self.view.refuse_beside(&written, at)?;
+            self.view.refuse_if_exists(&written, at)?;
         }
         // The kernel knows of no such file, and has checked no permission.
         if let Some(first) = written.first() {
@@ -147,7 +147,7 @@ impl FileOpener {
 
     /// Opens a key that the kernel did not know of, so the permissions are checked here.
     fn open_published(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        self.value(id)?.map_or(Ok(()), |value| self.access.may_use(op.who, id, &value.file, op.flags))?;
+        self.value_of_node(id)?.map_or(Ok(()), |value| self.access.may_use(op.who, id, &value.file, op.flags))?;
         self.open_entry(op, id)
     }
 
@@ -162,7 +162,7 @@ impl FileOpener {
             true => self.writer.stage_temporary(at.dir, &at.name, owner),
             false => self.writer.stage(at.dir, &at.name, RecordKind::File, owner),
         })?;
-        self.opens.spare_descriptors(who, staged.file())?;
+        self.opens.check_descriptor_limit(who, staged.file())?;
         staged.opener = self.opens.processes.opener(who);
         // Another process may publish the key first. This value then counts as an overwrite of that file.
         staged.overwrites = Some(0);
@@ -173,7 +173,7 @@ impl FileOpener {
     fn publish_empty(&self, op: Opening, named: &NamedEntry, mut staged: Staged) -> Result<OpenedFile> {
         self.writer.publish(&mut staged, false)?;
         self.cache.listing_changed(named.at.dir);
-        self.entry_appeared(named);
+        self.forget_negative_entry(named);
         self.open_entry(Opening { flags: op.flags.without_truncation(), ..op }, staged.node())
     }
 
@@ -207,7 +207,7 @@ impl FileOpener {
     }
 
     /// After a create through `by-key`, invalidates the negative entry that the kernel may have cached for the key's path.
-    fn entry_appeared(&self, named: &NamedEntry) {
+    fn forget_negative_entry(&self, named: &NamedEntry) {
         if named.by_key {
             self.cache.forget_name(named.at.dir, named.at.name.clone());
         }
@@ -217,7 +217,7 @@ impl FileOpener {
 /// What the CREATE may do with each write that is creating the key. Another thread's separate put is left out.
 fn create_verdicts(op: Opening, written: &[Arc<PendingWrite>]) -> Vec<(NodeId, Verdict)> {
     let Opening { who, flags, .. } = op;
-    let created = written.iter().filter(|w| w.is_created() && !w.decide(rules::is_second_put, who, flags));
+    let created = written.iter().filter(|w| w.is_created() && !w.apply_rule(rules::is_second_put, who, flags));
     created.map(|w| (w.node, rules::create(flags, w.relation(who), w.is_empty()))).collect()
 }
 

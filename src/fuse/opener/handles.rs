@@ -85,7 +85,7 @@ impl Opening<'_> {
 }
 
 /// What a new handle may do with its value.
-pub(super) enum Access {
+pub(super) enum HandleAccess {
     Read,
     /// Edit this published file in place.
     Edit(Arc<File>),
@@ -95,7 +95,7 @@ pub(super) enum Access {
 
 impl FileOpener {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
-    fn back(&self, op: Opening, file: &File) -> Option<Backing> {
+    fn register_backing(&self, op: Opening, file: &File) -> Option<Backing> {
         let backing = match op.reply {
             _ if !self.opens.is_passthrough() => return None,
             OpenReply::Open(r) => Backing::register(self.backings.get(), r, file),
@@ -120,7 +120,7 @@ impl FileOpener {
     }
 
     /// Counts one more open of an inode. The first open registers `file` for passthrough, if `may_pass` allows that.
-    pub(super) fn enter(
+    pub(super) fn count_inode_open(
         &self,
         op: Opening,
         id: NodeId,
@@ -130,7 +130,7 @@ impl FileOpener {
     ) -> Result<OpenRef<'_>> {
         self.publisher.open_ref(id, None).or_else(|_| {
             let inode = self.new_inode(id, self.records.tenant_epoch_of(id)?, Arc::clone(file).into());
-            let backing = if may_pass && span.is_none() { self.back(op, file) } else { None };
+            let backing = if may_pass && span.is_none() { self.register_backing(op, file) } else { None };
             self.publisher.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
         })
     }
@@ -162,24 +162,24 @@ impl FileOpener {
         let id = writing.node;
         let file = writing.file.awaited();
         let attr = self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
-        let backing = if self.reader.keeps_checksums() { None } else { self.back(op, file) };
+        let backing = if self.reader.keeps_checksums() { None } else { self.register_backing(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
         let open = self.lookups.with_lookup(id, || self.publisher.open_ref(id, Some(&inode)))?;
-        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+        Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
     }
 
     /// Adds a handle that reads, or edits in place.
-    pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
+    pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: HandleAccess) -> Result<OpenedFile> {
         let attr = self.view.open_attr(&open)?.attr;
-        let edits = matches!(access, Access::Edit(_));
+        let edits = matches!(access, HandleAccess::Edit(_));
         // An empty value may be a lock file, so it is protected from eviction. A staged value cannot be evicted anyway.
         if attr.nlink > 0
             && attr.size == 0
             && !edits
             && open.staged_write().is_none()
-            && !self.publisher.hold(&open)
+            && !self.publisher.protect_from_eviction(&open)
         {
             return Err(Error::raced());
         }
@@ -198,13 +198,13 @@ impl FileOpener {
         &self,
         op: Opening,
         open: OpenRef,
-        access: Access,
+        access: HandleAccess,
         attr: FileAttr,
     ) -> OpenedFile {
         let (file, writing, edits) = match access {
-            Access::Read => (open.file.clone(), None, None),
-            Access::Edit(file) => (open.file.reopened(file), None, Some(open.node)),
-            Access::Write(writing) => (writing.file.clone(), Some(writing), None),
+            HandleAccess::Read => (open.file.clone(), None, None),
+            HandleAccess::Edit(file) => (open.file.reopened(file), None, Some(open.node)),
+            HandleAccess::Write(writing) => (writing.file.clone(), Some(writing), None),
         };
         let client = self.opens.client(op.who);
         let opened_by = op.who.tid;

@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use fuser::{FileAttr, INodeNo, ReplyOpen};
 
 use super::FileOpener;
-use super::handles::{Access, OpenReply, Opening};
+use super::handles::{HandleAccess, OpenReply, Opening};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Inode;
 use crate::fuse::access::set_id;
@@ -47,7 +47,7 @@ use crate::store::NodeId;
 use crate::workers::pool::Work;
 
 /// What an existing descriptor of an inode writes, which a reopen through `/dev/fd/N` must write too.
-enum Written {
+enum ReopenTarget {
     /// A value that replaces the inode's own.
     Replacement(Arc<PendingWrite>),
     /// The inode's own value, which the reopen's O_TRUNC empties in place.
@@ -94,8 +94,8 @@ impl FileOpener {
     pub(super) fn open_looked_up(self: &Arc<Self>, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let only_reads = !op.flags.writes();
-        let held = self.retries.held(who, id).filter(|_| only_reads);
-        let seen = held.as_ref().and_then(|held| held.staged);
+        let kept_open = self.retries.kept_open(who, id).filter(|_| only_reads);
+        let seen = kept_open.as_ref().and_then(|kept_open| kept_open.staged);
         if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.tree.is_named(id) {
             return miss("the value was still being written");
         }
@@ -109,7 +109,7 @@ impl FileOpener {
                 Err(Error::raced())
             }
             Err(e) if e.kind() != Kind::Stale => Err(e),
-            Err(_) if held.is_some_and(|held| held.is_removed()) => miss("the key was deleted by a removal"),
+            Err(_) if kept_open.is_some_and(|kept_open| kept_open.is_removed()) => miss("the key was deleted by a removal"),
             Err(_) if who.arrival == Arrival::AfterMiss && only_reads && has_no_key() => {
                 miss("the key was created after it was looked up")
             }
@@ -161,10 +161,10 @@ impl FileOpener {
         let is_own = |write: &Write| write.shares_inode() && write.thread == who.tid;
         let has_own = || Writes::joinable(who, flags, &self.writes.overwrites(id, is_own)).is_some();
         match (&open, &written, who.arrival) {
-            (Some(open), Some(Written::Replacement(writing)), Arrival::ByDescriptor) => {
+            (Some(open), Some(ReopenTarget::Replacement(writing)), Arrival::ByDescriptor) => {
                 return self.join_shared(op, open, writing);
             }
-            (_, Some(Written::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
+            (_, Some(ReopenTarget::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
             // Only while the value is unpublished. Afterwards it opens like any other, even if its close is still running.
             (Some(open), ..) if self.tree.is_pending(id) && !has_own() => {
                 return self.open_staged(op, open);
@@ -182,10 +182,10 @@ impl FileOpener {
                 }
                 // The caller's overwrite uses an inode whose value another overwrite has since replaced.
                 (InodeUse::Shared { .. }, _) if who.arrival == Arrival::First => {
-                    return self.join_apart(op, own);
+                    return self.join_on_own_inode(op, own);
                 }
                 (InodeUse::Own { .. }, _)
-                    if who.arrival == Arrival::First && own.decide(rules::shares, who, flags) =>
+                    if who.arrival == Arrival::First && own.apply_rule(rules::shares, who, flags) =>
                 {
                     return self.reserve_share(op, own);
                 }
@@ -202,7 +202,7 @@ impl FileOpener {
     }
 
     /// What the caller may be writing through a descriptor of this inode, if an open by name would not write that.
-    fn written_through(&self, op: Opening, open: &OpenInode) -> Option<Written> {
+    fn written_through(&self, op: Opening, open: &OpenInode) -> Option<ReopenTarget> {
         if op.who.tid == 0 || !op.flags.writes() || op.is_create() || open.admitted().is_err() {
             return None;
         }
@@ -212,17 +212,17 @@ impl FileOpener {
         };
         let shared = self.writes.overwrites(open.node, rules::is_reopened);
         // A background job whose parent has exited has no ancestry to check, so it is given the inode's only overwrite.
-        let is_left = |only: &&Arc<PendingWrite>| {
+        let is_orphaned = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(Write::is_open) && only.does_opener_run() != Some(true)
         };
         if let Some(writing) =
-            shared.iter().rfind(|w| is_inherited(w)).or_else(|| shared.iter().find(is_left))
+            shared.iter().rfind(|w| is_inherited(w)).or_else(|| shared.iter().find(is_orphaned))
         {
-            return Some(Written::Replacement(Arc::clone(writing)));
+            return Some(ReopenTarget::Replacement(Arc::clone(writing)));
         }
         let is_written =
             || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
-        (op.flags.truncates() && self.tree.is_named(open.node) && is_written()).then_some(Written::InPlace)
+        (op.flags.truncates() && self.tree.is_named(open.node) && is_written()).then_some(ReopenTarget::InPlace)
     }
 
     /// Adds a handle to an overwrite that is written through the old value's inode.
@@ -233,17 +233,17 @@ impl FileOpener {
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
         let attr = self.view.open_attr(open)?.attr;
-        let open = self.publisher.enter_again(open)?;
+        let open = self.publisher.open_ref_again(open)?;
         let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), attr.size);
         if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
-            return self.join_apart(op, writing);
+            return self.join_on_own_inode(op, writing);
         }
         self.join_overwrite(op, writing)?;
-        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+        Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
     }
 
     /// Adds a handle to an overwrite that shares the old value's inode, but opens that handle on the new value's own inode.
-    fn join_apart(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+    fn join_on_own_inode(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.join_overwrite(op, writing)?;
         self.open_new(op, writing).inspect_err(|_| _ = writing.undo_open(op.who.tid))
     }
@@ -255,7 +255,7 @@ impl FileOpener {
             let open = self.publisher.open_ref(writing.node, None)?;
             let attr = self.view.open_attr(&open)?.attr;
             writing.share(op.who, op.flags).then_some(()).ok_or_else(Error::raced)?;
-            Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+            Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
         })
     }
 
@@ -264,7 +264,7 @@ impl FileOpener {
             return Ok(());
         }
         if op.who.arrival != Arrival::ByDescriptor
-            && !writing.decide(rules::joins_overwrite, op.who, op.flags)
+            && !writing.apply_rule(rules::joins_overwrite, op.who, op.flags)
         {
             return Err(Error::raced());
         }
@@ -274,7 +274,7 @@ impl FileOpener {
             let emptied =
                 self.capacity.resize(writing.node, writing.file.awaited(), 0, || writing.truncate(0));
             emptied.unwrap_or_else(|e| writing.integrity.fail(&e));
-            self.view.changed_behind(writing);
+            self.view.invalidate_new_inode(writing);
         }
         Ok(())
     }
@@ -286,7 +286,7 @@ impl FileOpener {
         let relation = writing.relation(op.who);
         let is_empty = writing.is_empty();
         match writing.state(|write| rules::open_staged(write, op.flags, relation, op.who.arrival, is_empty)) {
-            Verdict::Join if !writing.decide(rules::is_second_put, op.who, op.flags) => {
+            Verdict::Join if !writing.apply_rule(rules::is_second_put, op.who, op.flags) => {
                 self.join_staged(op, open).map(OpenedFile::claim)
             }
             Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => self.stage_on_inode(op, open),
@@ -299,18 +299,18 @@ impl FileOpener {
     pub(super) fn join_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         open.admitted()?;
         let writing = open.writing.clone().ok_or_else(Error::raced)?;
-        let open = self.publisher.enter_again(open)?;
+        let open = self.publisher.open_ref_again(open)?;
         if op.flags.reads() {
             self.survivors.note_readable(writing.node, &writing.integrity, writing.file.ignoring_data());
         }
         if !op.flags.writes() {
-            return self.open_existing(op, open, Access::Read);
+            return self.open_existing(op, open, HandleAccess::Read);
         }
         // Nothing may fail once the handle is counted.
         let attr = self.view.open_attr(&open)?.attr;
         writing.join(op.who, op.flags)?;
         let size = if op.flags.truncates() { 0 } else { attr.size };
-        Ok(self.add_handle(op, open, Access::Write(writing), FileAttr { size, ..attr }))
+        Ok(self.add_handle(op, open, HandleAccess::Write(writing), FileAttr { size, ..attr }))
     }
 
     fn open_to_read(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
@@ -319,7 +319,7 @@ impl FileOpener {
         if let Ok(open) = self.publisher.open_ref(id, None) {
             if self.tree.is_named(id) {
                 self.hits.touch(id, opener);
-                let opened = self.open_existing(op, open, Access::Read)?;
+                let opened = self.open_existing(op, open, HandleAccess::Read)?;
                 self.hits.count_read_bytes(id, opened.attr.size);
                 return Ok(opened);
             }
@@ -327,16 +327,16 @@ impl FileOpener {
             open.admitted()?;
             let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
-            return self.open_existing(op, open, Access::Read);
+            return self.open_existing(op, open, HandleAccess::Read);
         }
         let (file, span) = match (self.reader.open_value(id, opener)?, self.retries.found(who, id)) {
             (Some(value), _) => (Arc::new(value.file), value.span),
-            (None, Some(held)) => (held.file, None),
+            (None, Some(kept_open)) => (kept_open.file, None),
             (None, None) if !rules::reads_successor(who.arrival) => return Err(Error::lost_key()),
             (None, None) => self.open_successor(op, id).map(|next| (next.file, next.span))?,
         };
-        self.opens.spare_descriptors(who, &file)?;
-        self.open_existing(op, self.enter(op, id, &file, span, true)?, Access::Read)
+        self.opens.check_descriptor_limit(who, &file)?;
+        self.open_existing(op, self.count_inode_open(op, id, &file, span, true)?, HandleAccess::Read)
     }
 
     /// The file of an inode without a published value, for a caller that opens it again through a descriptor.
@@ -356,8 +356,8 @@ impl FileOpener {
         let file = match self.editor.begin_edit_by(id, self.opens.processes.opener(who), reads)? {
             Some((file, _)) => file,
             None => {
-                let held = self.retries.found(who, id).map(|held| held.file);
-                let unlinked = held.or_else(|| self.unpublished_file(who, id));
+                let kept_open = self.retries.found(who, id).map(|kept_open| kept_open.file);
+                let unlinked = kept_open.or_else(|| self.unpublished_file(who, id));
                 let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::lost_key)?)?);
                 self.editor.begin_nameless_edit(id, &file)?;
                 file
@@ -371,13 +371,13 @@ impl FileOpener {
             // The file's holes can be filled through a map without the daemon seeing it, so their space is granted now.
             self.capacity.grant(id, &file, 0)?;
             set_id::drop_from(who, &file)?;
-            self.opens.spare_descriptors(who, &file)?;
-            let open = self.enter(op, id, &file, None, !self.reader.keeps_checksums())?;
+            self.opens.check_descriptor_limit(who, &file)?;
+            let open = self.count_inode_open(op, id, &file, None, !self.reader.keeps_checksums())?;
             if open.backing.is_some() && self.reader.keeps_checksums() {
                 // A passthrough map can change the file unseen, even after the last close, so it gets no checksum.
                 self.reader.note_unseen(id);
             }
-            self.open_existing(op, open, Access::Edit(Arc::clone(&file)))
+            self.open_existing(op, open, HandleAccess::Edit(Arc::clone(&file)))
         };
         open().or_else(|e| self.editor.end_edit(id, &file).and(Err(e)))
     }

@@ -80,7 +80,7 @@ use std::time::{Duration, Instant};
 use fuser::ReplyOpen;
 
 use super::FileOpener;
-use super::handles::{Access, Opening};
+use super::handles::{HandleAccess, Opening};
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
@@ -102,30 +102,30 @@ const READERS_WAIT: Duration = Duration::from_secs(1);
 const READERS_POLL: Duration = Duration::from_micros(200);
 
 /// An open value. `span` is the value's range in `file`, if the file holds more than this value.
-pub(super) struct Value {
+pub(super) struct OpenValue {
     node: NodeId,
     pub(super) file: Arc<File>,
     attr: Attr,
     pub(super) span: Option<Span>,
 }
 
-impl Value {
-    pub(super) fn of(node: NodeId, file: &Arc<File>) -> Result<Value> {
-        Ok(Value { node, attr: os::stat(&**file)?, file: Arc::clone(file), span: None })
+impl OpenValue {
+    pub(super) fn from_file(node: NodeId, file: &Arc<File>) -> Result<OpenValue> {
+        Ok(OpenValue { node, attr: os::stat(&**file)?, file: Arc::clone(file), span: None })
     }
 }
 
 impl FileOpener {
     /// Opens the value of a node. Returns `None` if the node has lost its key.
-    pub(super) fn value(&self, node: NodeId) -> Result<Option<Value>> {
+    pub(super) fn value_of_node(&self, node: NodeId) -> Result<Option<OpenValue>> {
         let value = self.reader.open_without_hit(node, None)?;
-        Ok(value.map(|value| Value { node, file: Arc::new(value.file), attr: value.attr, span: value.span }))
+        Ok(value.map(|value| OpenValue { node, file: Arc::new(value.file), attr: value.attr, span: value.span }))
     }
 
     /// Opens the value that has replaced the node `id` under its key.
-    pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<Value> {
+    pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<OpenValue> {
         let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
-        let next = self.value(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
+        let next = self.value_of_node(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
         if rules::reads_successor(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
             self.access.may_use(op.who, next.node, &next.file, op.flags)?;
@@ -135,12 +135,12 @@ impl FileOpener {
 
     /// Serves O_TRUNC of an existing key. A caller that `may_reopen` one of its descriptors is always retried.
     pub(super) fn open_replacing(&self, op: Opening, id: NodeId, may_reopen: bool) -> Result<OpenedFile> {
-        let old = match (self.value(id)?, self.retries.found(op.who, id)) {
+        let old = match (self.value_of_node(id)?, self.retries.found(op.who, id)) {
             (Some(value), _) => value,
-            (None, Some(held)) => Value::of(id, &held.file)?,
+            (None, Some(kept_open)) => OpenValue::from_file(id, &kept_open.file)?,
             (None, None) => self.open_successor(op, id)?,
         };
-        if old.node != id && self.missed_share(op, &old) {
+        if old.node != id && self.has_shareable_overwrite(op, &old) {
             return Err(Error::lost_key());
         }
         let is_read = self.opens.node(old.node).is_some_and(|open| open.is_read());
@@ -168,7 +168,7 @@ impl FileOpener {
             OverwriteVerdict::OwnInode | OverwriteVerdict::RetryToOwnInode => {
                 let writing = self.begin_overwrite(op, &old, InodeUse::Own { old: old.node })?;
                 let opened = self.open_new(op, &writing)?;
-                match self.register(op, &old, &writing) {
+                match self.list_overwrite(op, &old, &writing) {
                     Ok(()) => Ok(opened),
                     Err(e) => Err(e).inspect_err(|_| self.tickets.cancel(Some(opened))),
                 }
@@ -182,11 +182,11 @@ impl FileOpener {
     }
 
     /// Whether another thread has an overwrite of `old` that this open would share if it began again.
-    fn missed_share(&self, op: Opening, old: &Value) -> bool {
+    fn has_shareable_overwrite(&self, op: Opening, old: &OpenValue) -> bool {
         let shares = |other: &Arc<PendingWrite>| {
             !other.is_created()
                 && !other.integrity.is_doomed()
-                && other.decide(rules::shares, op.who, op.flags)
+                && other.apply_rule(rules::shares, op.who, op.flags)
         };
         op.who.arrival == Arrival::First
             && !op.is_create()
@@ -246,8 +246,8 @@ impl FileOpener {
     /// Stages a separate value on the inode of a file that another writer is creating, for an open with O_TRUNC. The file
     /// may be a lock (`exec 9>lock`), which needs one inode for all, or a value, of which each writer needs its own copy.
     pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
-        let old = Value::of(made.node, made.file.ignoring_data())?;
-        let _open = self.publisher.enter_again(made)?;
+        let old = OpenValue::from_file(made.node, made.file.ignoring_data())?;
+        let _open = self.publisher.open_ref_again(made)?;
         if made.backing.is_none() {
             self.cache.note_replaced(made.node);
         }
@@ -260,24 +260,24 @@ impl FileOpener {
     }
 
     /// Begins an overwrite that is written through the old value's inode.
-    fn open_shared(&self, op: Opening, id: NodeId, old: &Value) -> Result<OpenedFile> {
+    fn open_shared(&self, op: Opening, id: NodeId, old: &OpenValue) -> Result<OpenedFile> {
         // A map would show the backing file, which holds the old value. Try again if a last close is releasing that file.
         let is_closing = |write: &Write| write.last_close == LastClose::Running;
         if self.opens.node(id).is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
         {
             return Err(Error::raced());
         }
-        let open = self.enter(op, id, &old.file, old.span, !op.flags.is_read_write())?;
+        let open = self.count_inode_open(op, id, &old.file, old.span, !op.flags.is_read_write())?;
         let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), old.attr.size_bytes);
         if may_map_old && op.who.arrival != Arrival::ByDescriptor {
             // A reader has opened the inode since the wait for its readers.
             return Err(Error::raced());
         }
-        if old.attr.size_bytes == 0 && !self.publisher.hold(&open) {
+        if old.attr.size_bytes == 0 && !self.publisher.protect_from_eviction(&open) {
             log::debug!("an empty value was evicted while it was opened");
         }
         let writing = self.begin_overwrite(op, old, InodeUse::Shared { old: id })?;
-        self.register(op, old, &writing).inspect_err(|_| self.publisher.discard(&writing))?;
+        self.list_overwrite(op, old, &writing).inspect_err(|_| self.publisher.discard(&writing))?;
         if open.backing.is_none() {
             self.cache.note_replaced(id);
         }
@@ -286,16 +286,16 @@ impl FileOpener {
         }
         // The kernel is about to set the inode's length to 0. Without cached attributes, a stat meanwhile asks the daemon.
         self.cache.forget_attributes(id);
-        Ok(self.add_handle(op, open, Access::Write(writing), self.view.value_attr(id, old.attr, true)))
+        Ok(self.add_handle(op, open, HandleAccess::Write(writing), self.view.value_attr(id, old.attr, true)))
     }
 
     /// The current name of a value's key. The key may have been overwritten and renamed since the value was found.
-    fn place_of(&self, old: &Value) -> Result<EntryName> {
+    fn current_name_of(&self, old: &OpenValue) -> Result<EntryName> {
         self.view.last_name(self.tree.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
     }
 
     /// Stages a new value for a key, with the owner and the attributes of the old value.
-    pub(super) fn stage_replacement(&self, who: Caller, old: &Value, at: &EntryName) -> Result<Staged> {
+    pub(super) fn stage_replacement(&self, who: Caller, old: &OpenValue, at: &EntryName) -> Result<Staged> {
         let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
         let mut staged = self.writer.stage(
             at.dir,
@@ -303,15 +303,15 @@ impl FileOpener {
             RecordKind::File,
             Owner { mode, ..Owner::from(&old.attr) },
         )?;
-        self.opens.spare_descriptors(who, staged.file())?;
+        self.opens.check_descriptor_limit(who, staged.file())?;
         staged.inherit_from(&old.file, &old.attr)?;
         staged.opener = self.opens.processes.opener(who);
         staged.overwrites = Some(old.attr.mode & 0o7777 & !mode);
         Ok(staged)
     }
 
-    fn begin_overwrite(&self, op: Opening, old: &Value, inode: InodeUse) -> Result<Arc<PendingWrite>> {
-        let at = self.place_of(old)?;
+    fn begin_overwrite(&self, op: Opening, old: &OpenValue, inode: InodeUse) -> Result<Arc<PendingWrite>> {
+        let at = self.current_name_of(old)?;
         let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
         if old.attr.size_bytes == 0 {
             writing.step(Event::Truncated(Truncation::OfNothing));
@@ -320,7 +320,7 @@ impl FileOpener {
     }
 
     /// Lists an overwrite under its name, so that it follows its key through renames and unlinks.
-    fn register(&self, op: Opening, old: &Value, writing: &PendingWrite) -> Result<()> {
+    fn list_overwrite(&self, op: Opening, old: &OpenValue, writing: &PendingWrite) -> Result<()> {
         let at = writing.place();
         let names = [&at];
         stall!("overwrite.staged");
@@ -329,7 +329,7 @@ impl FileOpener {
         // The store moves a staged value at any rename of its name, even if that name belongs to another file by then.
         let was_moved = self.view.last_name(writing.node).as_ref() != Some(&at);
         // If the new value has missed a rename or followed a wrong one, it would replace another file.
-        if self.place_of(old)? != at || was_moved || self.missed_share(op, old) {
+        if self.current_name_of(old)? != at || was_moved || self.has_shareable_overwrite(op, old) {
             return Err(Error::raced());
         }
         self.writes.list(writing.node);

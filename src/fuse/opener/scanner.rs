@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use fuser::{FileHandle, FopenFlags, ReplyOpen};
 
 use super::FileOpener;
-use super::handles::{Access, OpenReply, Opening};
+use super::handles::{HandleAccess, OpenReply, Opening};
 use crate::error::Error;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::table::NO_FLUSH_BIT;
@@ -57,7 +57,7 @@ impl FileOpener {
                 self.survivors.note_readable(writing.node, &writing.integrity, writing.file.ignoring_data());
             }
             let op = Opening { who, flags: Flags(libc::O_RDONLY), reply: &reply };
-            self.open_existing(op, open, Access::Read)
+            self.open_existing(op, open, HandleAccess::Read)
         });
         match (opened, reply) {
             (Err(_), OpenReply::Open(reply)) => {

@@ -153,7 +153,7 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
 #[test]
 fn an_open_that_is_overtaken_again_and_again_is_found() {
     let (_dir, fs) = quiet();
-    let forgets = |fs: &TestFs| fs.opener.retries.forget_held();
+    let forgets = |fs: &TestFs| fs.opener.retries.forget_kept_open();
     let found = find(200, move || open_beside_replacements(&fs, forgets));
     assert!(found.contains("sent away twice"), "{found}");
 }

@@ -65,7 +65,7 @@ impl FileOpener {
         let dir = self.inodes.node(dir)?;
         let staged =
             self.access.new_owner(op.who, dir, mode)?.stage(|owner| self.writer.stage_unnamed(dir, owner))?;
-        self.opens.spare_descriptors(op.who, staged.file())?;
+        self.opens.check_descriptor_limit(op.who, staged.file())?;
         let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
         writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
         let mut opened = self.open_new(op, &writing)?;

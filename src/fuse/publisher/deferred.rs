@@ -42,22 +42,22 @@ const MOST_DEFERRED: usize = 256;
 #[derive(Default)]
 pub(super) struct Deferred {
     is_enabled: AtomicBool,
-    list: Mutex<List>,
+    list: Mutex<DeferredList>,
 }
 
 tables!(Deferred { list });
 
 #[derive(Default)]
-struct List {
-    entries: HashMap<NodeId, Entry>,
+struct DeferredList {
+    entries: HashMap<NodeId, DeferredValue>,
     has_timer: bool,
     /// The pool is publishing overdue values. Only one such job runs at a time, so that a hung disk blocks only one thread.
     is_publishing: bool,
 }
 
-tables!(List { entries });
+tables!(DeferredList { entries });
 
-struct Entry {
+struct DeferredValue {
     writing: Arc<PendingWrite>,
     closed_at: Instant,
     /// The value's last handle, if its RELEASE was answered already. Its cleanup follows the publication.
@@ -88,7 +88,7 @@ impl ValuePublisher {
         }
         stall!("close.deferred");
         let mut list = self.deferred.list.lock();
-        let entry = Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        let entry = DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         list.entries.insert(writing.node, entry);
         if !std::mem::replace(&mut list.has_timer, true) {
             let publisher = Arc::downgrade(self);
@@ -124,7 +124,7 @@ impl ValuePublisher {
 
     /// Keeps the handle of a deferred value whose last RELEASE has come.
     pub(crate) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
-        let new = || Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        let new = || DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
         // The value may have been published since the RELEASE arrived.
         self.end_deferral(writing);
@@ -149,7 +149,7 @@ impl ValuePublisher {
     pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
         for writing in writes {
             if writing.state(Write::is_deferred) {
-                self.publish_unasked(writing);
+                self.publish_logging_errors(writing);
             }
             self.end_deferral(writing);
         }

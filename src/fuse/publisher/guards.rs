@@ -50,16 +50,16 @@ impl ValuePublisher {
     }
 
     /// Counts one more open of `open`. Fails if it was closed since: a later open of the node has another file.
-    pub(crate) fn enter_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
+    pub(crate) fn open_ref_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
         Some(self.open_ref(open.node, None)?).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(Error::raced)
     }
 
     /// Protects an empty value from eviction until its inode's last close. Returns whether the value still has its key. The
     /// kernel does not tell the daemon which files are locked, so every empty value is treated as a lock file.
-    pub(crate) fn hold(&self, open: &OpenInode) -> bool {
-        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.tree.hold(open.node);
-        open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
-        is_held
+    pub(crate) fn protect_from_eviction(&self, open: &OpenInode) -> bool {
+        let is_protected = open.uses.is_protected.swap(true, Ordering::AcqRel) || self.tree.hold(open.node);
+        open.uses.is_protected.fetch_and(is_protected, Ordering::AcqRel);
+        is_protected
     }
 
     /// Ends one counted open. The last one lifts the protection from eviction, and discards an abandoned value.
@@ -67,7 +67,7 @@ impl ValuePublisher {
         if !self.opens.leave(open) {
             return;
         }
-        if open.uses.is_held.load(Ordering::Acquire) {
+        if open.uses.is_protected.load(Ordering::Acquire) {
             self.tree.let_go(open.node);
         }
         open.writing

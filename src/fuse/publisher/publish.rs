@@ -77,7 +77,7 @@ impl ValuePublisher {
     }
 
     /// Publishes a value outside any request of its writer, so an error is only logged.
-    pub(crate) fn publish_unasked(&self, writing: &PendingWrite) {
+    pub(crate) fn publish_logging_errors(&self, writing: &PendingWrite) {
         match self.publish(writing, true) {
             Ok(stale) => self.cache.after_forgetting(stale, || ()),
             Err(e) => log::info!("a value was not published: {e}"),

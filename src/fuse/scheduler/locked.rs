@@ -19,7 +19,7 @@ use crate::store::{Backlog, NOWHERE, ROOT};
 use crate::workers::pool::Work;
 
 /// The timeout of a wait for a backlog, which in effect has none because each of its steps makes progress.
-const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
+const BACKLOG_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl RequestScheduler {
     /// Runs a request as [`RequestScheduler::schedule`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
@@ -147,7 +147,7 @@ impl RequestScheduler {
         mut obstacle: Obstacle,
         then: impl FnOnce(&Arc<Room>, Stage) + Send + 'static,
     ) {
-        let wait = if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { NEVER };
+        let wait = if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { BACKLOG_WAIT };
         let room = Arc::clone(room);
         let mut then = Some(then);
         let attempt = move |is_last: bool| {

@@ -83,7 +83,7 @@ impl RequestScheduler {
         closing
             .iter()
             .filter(|writing| writing.is_journal_of_exiting_openers())
-            .for_each(|w| self.publisher.publish_unasked(w));
+            .for_each(|w| self.publisher.publish_logging_errors(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
         let deadline = Instant::now() + CLOSE_WAIT_MOST;

@@ -81,7 +81,7 @@ impl RetryTickets {
     /// Records a LOOKUP in the caller's ticket. Returns the call that is being retried, if the LOOKUP is part of a retry.
     pub(super) fn begin_second_lookup(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Call> {
         let (call, is_covered) = self.retries.with(who, |retry| {
-            retry.held = None;
+            retry.kept_open = None;
             Some((retry.ticket.call, retry.ticket.look_up(&EntryName::new(dir, name)) || who.tid == 0))
         })?;
         if !is_covered {
@@ -96,10 +96,10 @@ impl RetryTickets {
         who: Caller,
         at: Option<EntryName>,
         found: Option<NodeId>,
-        held: Option<Held>,
+        kept_open: Option<Held>,
     ) {
         self.cancel(self.retries.with(who, |retry| {
-            retry.held = held;
+            retry.kept_open = kept_open;
             retry.ticket.end_walk(at?, found);
             // Cancel a reserved open if the path led to another file. The kernel may refuse that file, and send no OPEN.
             retry.reserved.take_if(|reserved| Some(reserved.node()) != found)
@@ -196,7 +196,7 @@ impl RetryTickets {
             _ if !self.view.has_lost_key(id, &e) => e,
             // A caller that has the inode open means that inode, and not the key.
             true if self.opens.node(id).is_some() => e,
-            false if !self.retries.held(who, id).is_some_and(|held| held.is_removed()) => {
+            false if !self.retries.kept_open(who, id).is_some_and(|kept_open| kept_open.is_removed()) => {
                 self.request_retry(who, id)
             }
             true | false => Error::no_key(),

@@ -11,7 +11,7 @@ use stateright::{Checker, Model, Property};
 
 use super::rules::{self, Overwrite, OverwriteVerdict, Relation, Verdict, Via, Visibility};
 use super::state::{
-    Action, Content, Event, Flush, InodeUse, LastClose, Origin, Phase, Release, Truncation, Write,
+    Action, ContentSample, Event, Flush, InodeUse, LastClose, Origin, Phase, Release, Truncation, Write,
 };
 use super::ticket::{Arrival, Call, Ticket};
 use super::{EntryName, Flags};
@@ -280,7 +280,7 @@ impl Machine {
     }
 
     /// Applies a rule about threads to an open of a written node.
-    fn decide(&self, rule: rules::OpenRule, who: usize, node: usize, flags: Flags) -> bool {
+    fn apply_rule(&self, rule: rules::OpenRule, who: usize, node: usize, flags: Flags) -> bool {
         let is_empty = (self.is_empty(node) || self.has(Fault::ThreadsAlwaysShare))
             && !self.has(Fault::ThreadsNeverShare);
         let open = rules::OpenFacts { flags, process: self.process(who), thread: thread(who), is_empty };
@@ -325,8 +325,8 @@ impl Machine {
             != Visibility::Hidden
     }
 
-    fn content(&self, node: usize) -> Content {
-        Content { size_bytes: self.0.nodes[node].data.len() as u64 * WRITE_BYTES, mtime_nanos: 0 }
+    fn content(&self, node: usize) -> ContentSample {
+        ContentSample { size_bytes: self.0.nodes[node].data.len() as u64 * WRITE_BYTES, mtime_nanos: 0 }
     }
 
     /// Whether a request about a key must wait for a last close.
@@ -493,7 +493,7 @@ impl Machine {
     }
 
     fn join(&mut self, who: usize, node: usize, flags: Flags) -> usize {
-        if self.decide(rules::shares, who, node, flags) && !self.has(Fault::FirstThreadPublishes) {
+        if self.apply_rule(rules::shares, who, node, flags) && !self.has(Fault::FirstThreadPublishes) {
             self.require(self.is_empty(node), "a put gets no other thread's data");
             self.step(node, Event::SharedWith(thread(who)));
         } else if flags.writes() {
@@ -524,7 +524,7 @@ impl Machine {
         }
         let verdict = |node: &usize| rules::create(flags, self.relation(who, *node), self.is_empty(*node));
         let mut created = self.created_at(key);
-        created.retain(|node| !self.decide(rules::is_second_put, who, *node, flags));
+        created.retain(|node| !self.apply_rule(rules::is_second_put, who, *node, flags));
         let with = |wanted| created.iter().copied().find(|node| verdict(node) == wanted);
         match (with(Verdict::Join), self.0.keys[key], with(Verdict::StageOnInode)) {
             (Some(node), ..) => file(node, self.join(who, node, flags)),
@@ -578,7 +578,7 @@ impl Machine {
                 arrival,
                 self.is_empty(inode),
             ) {
-                Verdict::Join if !self.decide(rules::is_second_put, who, inode, flags) => {
+                Verdict::Join if !self.apply_rule(rules::is_second_put, who, inode, flags) => {
                     file(inode, self.join(who, inode, flags))
                 }
                 Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => {
@@ -608,7 +608,7 @@ impl Machine {
             return self.request_retry(who, call, inode);
         };
         let is_joined = |node: &usize| {
-            self.write(*node).inode.old().is_some() && self.decide(rules::joins_overwrite, who, *node, flags)
+            self.write(*node).inode.old().is_some() && self.apply_rule(rules::joins_overwrite, who, *node, flags)
         };
         match self.staged_at(key).into_iter().find(is_joined).map(|own| (own, self.write(own).inode)) {
             Some((own, InodeUse::Shared { old })) if old == id(inode) => {

@@ -144,7 +144,7 @@ pub(crate) fn is_pool(write: &Write) -> bool {
 /// Whether a staged file makes a create with O_EXCL fail. Even a hidden file does, since it may be a lock with content, as
 /// git's are. The exception is a hidden pool that the next engine has tried to unlink.
 pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
-    seen != Visibility::Hidden || !write.is_given_up
+    seen != Visibility::Hidden || !write.is_unlink_attempted
 }
 
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.

@@ -89,7 +89,7 @@ pub(crate) struct Write {
     /// The greatest length that the writer has set with ftruncate or fallocate.
     pub(super) sized_bytes: u64,
     /// A process from which the file is hidden has tried to unlink its name.
-    pub(super) is_given_up: bool,
+    pub(super) is_unlink_attempted: bool,
     /// An on-access scanner has opened the file, or is expected to.
     pub(super) is_scanned: bool,
     /// The file was synced while it stayed staged, so its publication must sync too.
@@ -212,14 +212,14 @@ struct Shell {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Kill {
-    content: Content,
+    content: ContentSample,
     /// Only processes that are not known to have written were stopped, and by TERM, INT or HUP.
     is_of_helpers: bool,
 }
 
 /// The file's size and mtime at one moment. They reveal passthrough writes, which the daemon does not see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Content {
+pub(crate) struct ContentSample {
     pub(crate) size_bytes: u64,
     pub(crate) mtime_nanos: i128,
 }
@@ -234,7 +234,7 @@ pub(crate) struct Flush {
     pub(crate) signal: Option<i32>,
     /// The closing program. It is read only if there is a signal, or for the first close of an empty file.
     pub(crate) program: Option<Program>,
-    pub(crate) content: Content,
+    pub(crate) content: ContentSample,
     /// A write, sync or allocation has failed, which the close must report.
     pub(crate) has_failed_call: bool,
 }
@@ -244,7 +244,7 @@ pub(crate) struct Flush {
 pub(crate) struct Release {
     /// The thread that opened the handle.
     pub(crate) opened_by: u32,
-    pub(crate) content: Content,
+    pub(crate) content: ContentSample,
     /// Whether a signal has ended the opener; `None` unless it was watched because an io_uring may hold the file.
     pub(crate) is_opener_killed: Option<bool>,
     /// Another handle is open on the same inode, and may hold a file lock on it.
@@ -273,7 +273,7 @@ pub(crate) enum Event {
     /// The writer has set this length, with ftruncate or fallocate.
     Sized(u64),
     /// A process from which the file is hidden has tried to unlink its name.
-    GivenUp,
+    UnlinkAttempted,
     /// An on-access scanner has opened the file, or is expected to.
     Scanned,
     /// More than one staged value is written through the file's inode.
@@ -315,7 +315,7 @@ pub(crate) enum Action {
     Finish,
 }
 
-fn add(processes: &mut Vec<Process>, process: Process) {
+fn add_once(processes: &mut Vec<Process>, process: Process) {
     if !process.is_among(processes) {
         processes.push(process);
     }
@@ -340,7 +340,7 @@ impl Write {
             last_close: LastClose::NotInSight,
             is_temporary: false,
             sized_bytes: 0,
-            is_given_up: false,
+            is_unlink_attempted: false,
             is_scanned: false,
             is_synced: false,
             flushes: 0,
@@ -451,12 +451,12 @@ impl Write {
             Event::Crowded => self.is_crowded = true,
             Event::Mapped => self.is_mapped = true,
             Event::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
-                add(&mut self.heirs, process);
+                add_once(&mut self.heirs, process);
             }
-            Event::GivenUp => self.is_given_up = true,
+            Event::UnlinkAttempted => self.is_unlink_attempted = true,
             Event::Scanned => self.is_scanned = true,
-            Event::GivenTo(process) => add(&mut self.readers, process),
-            Event::HiddenFrom(process) if process != Process::UNKNOWN => add(&mut self.hidden_from, process),
+            Event::GivenTo(process) => add_once(&mut self.readers, process),
+            Event::HiddenFrom(process) if process != Process::UNKNOWN => add_once(&mut self.hidden_from, process),
             Event::Synced => self.is_synced = true,
             Event::Renamed(name) => self.name = name,
             Event::Deferred if !self.may_be_deferred() => return Action::Refuse,
@@ -585,7 +585,7 @@ impl Write {
     }
 
     /// Whether the value is published although a writer was killed. See "Killed writers" in docs/semantics.md.
-    fn survives_kill(&self, content: Content) -> bool {
+    fn survives_kill(&self, content: ContentSample) -> bool {
         match self.sharing {
             _ if self.intent == Intent::Journal => true,
             Sharing::Alone | Sharing::AsLockFile => false,
@@ -622,7 +622,7 @@ pub(super) mod tests {
     }
 
     fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> Event {
-        let content = Content { size_bytes, mtime_nanos: 0 };
+        let content = ContentSample { size_bytes, mtime_nanos: 0 };
         let opened_by = OPENER.pid;
         let program = program(name);
         Event::Flushed(Flush { process, opened_by, signal, program, content, has_failed_call: false })
@@ -636,14 +636,14 @@ pub(super) mod tests {
         flush(process, name, size_bytes, Some(signal))
     }
 
-    fn released(content: Content, is_opener_killed: Option<bool>) -> Event {
+    fn released(content: ContentSample, is_opener_killed: Option<bool>) -> Event {
         Event::Released(Release { content, is_opener_killed, ..Release::default() })
     }
 
     /// Applies the events and then releases every handle. Returns the first action that decides the value.
     fn outcome(flags: i32, events: Vec<Event>) -> Action {
         let mut write = created(flags);
-        let mut content = Content::default();
+        let mut content = ContentSample::default();
         for event in events {
             if let Event::Flushed(flush) = &event {
                 content = flush.content;
@@ -703,8 +703,8 @@ pub(super) mod tests {
             ("alone", O_WRONLY, vec![killed(4)], Discard),
             ("temporary file", O_RDWR | O_EXCL, vec![killed(4)], Discard),
             ("inside open(2)", O_WRONLY, vec![], Discard),
-            ("io_uring", O_WRONLY, vec![released(Content::default(), Some(true))], Discard),
-            ("io_uring, no kill", O_WRONLY, vec![released(Content::default(), Some(false))], Publish),
+            ("io_uring", O_WRONLY, vec![released(ContentSample::default(), Some(true))], Discard),
+            ("io_uring, no kill", O_WRONLY, vec![released(ContentSample::default(), Some(false))], Publish),
             ("direct put", O_RDWR | libc::O_DIRECT, vec![killed(4)], Discard),
             ("journal", O_RDWR, vec![killed(4)], Publish),
             ("shared log", O_WRONLY, vec![joined(O_WRONLY | O_APPEND), killed(4)], Publish),
