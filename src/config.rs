@@ -1,7 +1,7 @@
 //! Validated settings, the text forms of their values, and the limits of everything.
 //!
-//! Everything that a person types (sizes, percents, durations, modes, names of choices) is parsed here, once; each
-//! refusal is a [`crate::Kind::Invalid`] error whose sentence names the text and what it should have been.
+//! Every value that a person types (sizes, percentages, durations, modes, names of choices) is parsed here. An invalid
+//! value gives a [`crate::Kind::Invalid`] error, whose message quotes the text and says what is expected.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -27,17 +27,17 @@ pub use text::{
     parse_size, parse_ttl, parse_whole, saved_text, typed,
 };
 
-/// Percent of the quota above which background eviction starts, where nobody says otherwise.
+/// The default percentage of the quota above which background eviction starts.
 pub const DEFAULT_HIGH_PERCENT: u8 = 97;
-/// Percent of the quota at which background eviction stops, where nobody says otherwise.
+/// The default percentage of the quota at which background eviction stops.
 pub const DEFAULT_LOW_PERCENT: u8 = 95;
-/// Longest that a mutation may wait for a scope that is being removed.
+/// The upper limit of [`MountSettings::fence_wait`].
 pub const MAX_FENCE_WAIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Whole-store quota and where background eviction starts and stops.
 #[derive(Debug, Clone)]
 pub struct Quota {
-    /// Allocated bytes; `None` is 90 % of the backing filesystem.
+    /// The most bytes that the store may allocate on the disk; `None` is 90 % of the backing filesystem.
     pub size_bytes: Option<u64>,
     /// Most keys (files and symlinks); `None` is no limit.
     pub max_keys: Option<u64>,
@@ -48,8 +48,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// A quota; an empty one, or a high watermark below the low one, is [`crate::Kind::Invalid`]. A watermark that is not
-    /// given is its default, moved where the other one needs it.
+    /// Validates a quota. A limit of 0, or a high watermark below the low one, is [`crate::Kind::Invalid`]. A watermark
+    /// that is `None` gets its default, adjusted so that it does not cross the other watermark.
     pub fn new(
         size_bytes: Option<u64>,
         max_keys: Option<u64>,
@@ -76,12 +76,12 @@ impl Quota {
     }
 }
 
-/// What a close promises.
+/// What a value survives once its close(2) has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Namespace order: a reader sees the old value or the new one, also after the daemon died.
+    /// A reader sees the whole old value or the whole new one, even after the daemon has crashed.
     Rename,
-    /// Also after power was lost.
+    /// The value is synced to the disk, so it also survives a power loss.
     Fsync,
 }
 
@@ -101,9 +101,9 @@ impl FromStr for Durability {
 /// Whether records get a checksum of their content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Checksum {
-    /// Values go the fastest way.
+    /// No checksums, so values can be written with passthrough.
     Off,
-    /// Values are written through the daemon.
+    /// The daemon computes checksums, so all writes go through it.
     On,
 }
 
@@ -112,14 +112,14 @@ impl Checksum {
     pub const NAMES: [(&'static str, Self); 2] = [("off", Self::Off), ("on", Self::On)];
 }
 
-/// Whether the kernel moves the bytes.
+/// Whether to use FUSE passthrough, with which the kernel reads and writes the store's files directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Passthrough {
-    /// Where the kernel and privileges allow it.
+    /// Use passthrough if the kernel and the daemon's privileges allow it.
     Auto,
-    /// Or fail the mount.
+    /// Require passthrough, and fail the mount if it is not available.
     On,
-    /// The daemon copies.
+    /// Never use passthrough. The daemon copies all data.
     Off,
 }
 
@@ -139,9 +139,9 @@ impl FromStr for Passthrough {
 /// The rules for writers with O_DIRECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DirectIo {
-    /// Any length and alignment; the daemon writes.
+    /// Any length and alignment is accepted, because the daemon does the writing.
     Lenient,
-    /// The alignment of the store's filesystem; the kernel writes, with passthrough.
+    /// Writes must be aligned as the store's filesystem requires, because the kernel passes them through.
     Native,
 }
 
@@ -156,9 +156,9 @@ impl DirectIo {
 pub struct AttachLegacy {
     /// Mooncake's storage directory.
     pub dir: PathBuf,
-    /// The directory of records in it.
+    /// The subdirectory of `dir` that holds Mooncake's records.
     pub fsdir: PathBuf,
-    /// Words `OLD=NEW`: names of tenants there and here.
+    /// Mappings of the form `OLD=NEW`, from a tenant's name in Mooncake to its name in this store.
     pub tenants: Vec<OsString>,
 }
 
@@ -169,19 +169,19 @@ pub struct StoreSettings {
     pub quota: Quota,
     /// Eviction policy.
     pub policy: PolicyName,
-    /// Its parameters.
+    /// The eviction policy's parameters.
     pub evict: EvictOptions,
-    /// How often the eviction order is written while keys are used.
+    /// How often the eviction order is saved to the disk while keys are being used.
     pub order_interval: Duration,
-    /// What a publication promises.
+    /// Whether a published value survives a power loss.
     pub durability: Durability,
     /// Whether records get a checksum of their content.
     pub checksum: Checksum,
-    /// Whether the machine's processors are kept from sleeping while requests come, or a long walk goes on.
+    /// Whether to keep the processors out of sleep states while requests arrive or a long walk over the store runs.
     pub keep_awake: bool,
     /// A legacy directory to serve beside the store's own records.
     pub attach: Option<AttachLegacy>,
-    /// Whether keys go to make room. Where not, what does not fit is refused.
+    /// Whether keys are evicted to make room. If not, a value that does not fit is refused.
     pub evicts: bool,
 }
 
@@ -209,13 +209,13 @@ impl Default for StoreSettings {
 /// Settings of a mount.
 #[derive(Debug, Clone)]
 pub struct MountSettings {
-    /// A view: this tenant's keys at the root of the mount.
+    /// If set, the mount is a view, whose root is this tenant's directory.
     pub tenant: Option<crate::key::Tenant>,
-    /// Whether other users than the mounting one may enter; permissions are enforced either way.
+    /// Whether users other than the mounting one may access the mount. Permissions are enforced either way.
     pub allow_other: bool,
-    /// Kernel passthrough.
+    /// Whether to use FUSE passthrough.
     pub passthrough: Passthrough,
-    /// How long a mutation waits for a scope that is being removed.
+    /// How long a change to a tenant waits for that tenant's removal to end, before it fails.
     pub fence_wait: Duration,
     /// Overrides every file's owner.
     pub uid: Option<u32>,
@@ -225,13 +225,13 @@ pub struct MountSettings {
     pub file_mode: Option<u32>,
     /// Overrides every directory's permission bits.
     pub dir_mode: Option<u32>,
-    /// Mount read-only, noexec and the like: options handed to the kernel as they are.
+    /// Mount options such as `ro` and `noexec`, which are passed to the kernel unchanged.
     pub kernel_options: Vec<String>,
 }
 
 impl MountSettings {
-    /// Whether nobody but root enters the mount. No permission stops root, so the kernel need not check any, for which it would
-    /// ask the daemon three times a put.
+    /// Whether only root can access the mount. The kernel then need not check permissions, which saves three requests to
+    /// the daemon for each put.
     pub fn only_root_sees_it(&self) -> bool {
         !self.allow_other && rustix::process::geteuid().is_root()
     }
@@ -253,118 +253,118 @@ impl Default for MountSettings {
     }
 }
 
-/// Bounds of every queue, list and wait.
+/// The limits, batch sizes, intervals and timeouts of the daemon.
 pub mod limits {
     use std::time::Duration;
 
     pub use super::coordinator::limits::*;
 
-    /// Descriptors of the daemon that no open takes.
+    /// The file descriptors that the daemon keeps free for its own work, and that programs' opens cannot use up.
     pub const SPARE_DESCRIPTORS: u64 = 48;
-    /// A program may have so many times as many files open as the daemon can still open.
+    /// A process's open is refused once it has more than this many open files for each descriptor that the daemon has left.
     pub const OPEN_OF_PROGRAM: u64 = 7;
-    /// The same of a user.
+    /// A user's open is refused once the user has more than this many files open per descriptor that the daemon has left.
     pub const OPEN_OF_USER: u64 = 15;
-    /// Threads whose process is remembered.
+    /// The most calling threads for which the daemon caches which process they belong to.
     pub const THREADS_REMEMBERED: usize = 4096;
-    /// For how long.
+    /// How long the daemon caches which process a calling thread belongs to.
     pub const THREAD_REMEMBERED: Duration = Duration::from_secs(1);
-    /// Records kept in quarantine; the next one is removed instead.
+    /// The most records that the quarantine keeps. Further invalid records are deleted instead.
     pub const QUARANTINED_RECORDS: usize = 1000;
-    /// How often the bytes of values being written are looked at, while there are any.
+    /// How often the write watch samples the sizes of the values that are being written.
     pub const STAGED_POLL: Duration = Duration::from_millis(20);
-    /// The same while they have come near the quota, or one has passed it.
+    /// The write watch's shorter interval while those values are near the quota, or the disk is nearly full.
     pub const STAGED_POLL_NEAR: Duration = Duration::from_millis(2);
-    /// How near that is: what may be written in a look at full speed.
+    /// How many bytes writers at full speed can add between two samples. Closer than this to the quota counts as near.
     pub const STAGED_RUSH_BYTES: u64 = 128 << 20;
-    /// Values being written that are looked at so often, at most: more would cost the keeper too much.
+    /// With more values being written than this, the write watch does not use its costly shorter interval.
     pub const WATCHED_CLOSELY: usize = 256;
-    /// A look that took long is followed by a pause of so many times that.
+    /// After a sample, the write watch sleeps at least this many times as long as the sample took.
     pub const LOOKS_REST: u32 = 4;
-    /// For how long a value that is edited in place has not grown when its growth counts as used.
+    /// How long a value that is edited in place must stop growing before its growth counts as used space.
     pub const EDIT_RESTS: Duration = Duration::from_secs(1);
-    /// What a value may have grown in place beside what is counted of it when its disk is full.
+    /// A value that is edited in place is not discarded on a full disk unless its uncounted growth reaches this size.
     pub const EDIT_ON_FULL_DISK_BYTES: u64 = 16 << 20;
-    /// Values that threads of their own empty at once.
+    /// The most discarded values that one sample truncates on background threads.
     pub const EMPTIED_AT_ONCE: usize = 16;
-    /// Looks without anything being written, after which the keeper looks only now and then.
+    /// After this many samples in a row with nothing being written, the write watch stops sampling frequently.
     pub const IDLE_LOOKS: u32 = 50;
-    /// How often free space is looked at otherwise.
+    /// The keeper's longest pause between two rounds while nothing is being written.
     pub const IDLE_POLL: Duration = Duration::from_secs(1);
-    /// Entries that a directory can have below it and still be renamed: all names wait while they are counted.
+    /// The most entries below a directory that can be renamed. The index is locked while they are counted.
     pub const RENAMED_ENTRIES: usize = 1 << 18;
-    /// Records that follow a renamed directory before the rename is answered, where that is all, or in one round of the keeper.
+    /// How many records are relocated in one batch after their directory was renamed.
     pub const FOLLOWERS_AT_ONCE: usize = 256;
-    /// Directories of a tenant that always get a record, however small its quota.
+    /// A tenant's first directories, up to this many, always get a record, however small its quota is.
     pub(crate) const RECORDED_DIRECTORIES: u64 = 128;
-    /// Empty directories that a tenant keeps under pressure: room for the fixed sets of its programs.
+    /// The empty directories that a tenant keeps even when it is short of room, for programs that expect a fixed set.
     pub(crate) const KEPT_DIRECTORIES: usize = 1024;
-    /// With this many directories, a tenant of a stand-in gets no more on demand. The change back looks at no more either.
+    /// The most directories that a stand-in makes on demand for a tenant, and that the change back to the store copies.
     pub(crate) const STAND_IN_DIRECTORIES: u64 = 16_384;
-    /// Empty directories of one cost that a tenant keeps without pressure. It bounds their memory.
+    /// The most empty directories of each `Cost` that a tenant keeps even with enough room. It bounds their memory.
     pub(crate) const EMPTY_DIRECTORIES: usize = 1 << 17;
-    /// Empty directories that are compared in one round, with the index locked.
+    /// How many empty directories one round of reclaiming compares, while it has the index locked.
     pub(crate) const DIRECTORY_SAMPLE: usize = 8192;
     /// How often the keeper looks for directories to reclaim.
     pub(crate) const DIRECTORY_POLL: Duration = Duration::from_millis(250);
-    /// How long a directory stays after its last look-up.
+    /// How long after its last look-up an empty directory is safe from being reclaimed.
     pub(crate) const DIRECTORY_IDLE: Duration = Duration::from_secs(2);
-    /// How long a new directory waits for its first entry.
+    /// How long a new directory that has no entry yet is safe from being reclaimed.
     pub(crate) const NEW_DIRECTORY_IDLE: Duration = Duration::from_secs(60);
-    /// Runs of clients that are followed at once.
+    /// The most runs that the chain policies track at once. A run is the sequence of keys that one process uses.
     pub const RUNS: usize = 1024;
-    /// Keys from which on a run ends with the current request. At twice as many it ends anywhere.
+    /// A run with this many keys ends where a new request seems to begin. At twice as many it ends at once.
     pub const RUN_KEYS: usize = 1024;
-    /// A run is old once the store has placed its number of keys divided by this. At twice that age it ends anywhere.
+    /// A run is old after the store's number of keys, divided by this, in accesses. At twice that age it ends at once.
     pub const RUN_SHARE: usize = 16;
-    /// The age at which a run ends anywhere, in a store of few keys.
+    /// The least age, in accesses, at which a run is ended at once. It matters in a store with few keys.
     pub const SHORTEST_RUN_BOUND: usize = 8;
     /// A pause that suggests a new request, and so ends an old run.
     pub const RUN_PAUSE: Duration = Duration::from_secs(1);
-    /// How often the disk is told to write everything out, while values are published that nobody syncs: as long as Linux
-    /// leaves a page unwritten by itself.
+    /// How often the store's filesystem is synced while values are published without fsync. It equals the default time
+    /// after which Linux writes a dirty page back.
     pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
     /// How often one block is written to find out whether the disk works.
     pub(crate) const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(10);
-    /// The same while the disk counts as failed.
+    /// How often the disk is probed while it counts as failed.
     pub(crate) const FAILED_DISK_INTERVAL: Duration = Duration::from_secs(1);
     /// The least pause between two checks of the disk, however many requests fail.
     pub(crate) const DISK_CHECK_REST: Duration = Duration::from_secs(1);
-    /// An error of the disk is logged again only after so long without one of its kind.
+    /// A disk error is logged again only after this long without an error of the same kind.
     pub(crate) const DISK_ERROR_QUIET: Duration = Duration::from_secs(60);
-    /// Keys whose place in the eviction order is looked up at once: the index waits that long.
+    /// How many keys' places in the eviction order are read each time the index is locked.
     pub const ORDERED_AT_ONCE: usize = 1024;
-    /// Nodes that any other walk over the index visits before it releases the lock.
+    /// How many nodes a walk over the index visits before it releases the lock, unless it has a limit of its own.
     pub(crate) const VISITED_AT_ONCE: usize = 1024;
     /// Threads that an import copies with, at most.
     pub const IMPORT_THREADS: usize = 8;
-    /// Values that one of them takes on at once.
+    /// How many values an import thread takes in one batch.
     pub const IMPORTED_AT_ONCE: usize = 32;
     /// How much of a record is read at once for its checksum.
     pub const SUM_BUFFER_BYTES: usize = 256 << 10;
-    /// A value up to this length is read back for its checksum where its close is handled; a longer one beside.
+    /// A value up to this length is read back for its checksum on the event loop. A longer one moves to a thread pool.
     pub const SUMMED_INLINE_BYTES: u64 = 256 << 10;
-    /// Free space of the backing filesystem that eviction defends: this, or 5 % of it where that is less.
+    /// The free space that eviction keeps on the backing filesystem, or 5 % of the filesystem if that is less.
     pub const FREE_FLOOR_BYTES: u64 = 1 << 30;
-    /// One part of so many of its disk a store keeps for the keys that are there, and frees at most beside the floor for what comes next.
+    /// The disk's size divided by this is both the share kept for stored keys and the most that is freed ahead of writers.
     pub const DISK_PART: u64 = 8;
-    /// Free inodes that eviction defends: these, or 2 % of all where that is less.
+    /// The free inodes that eviction keeps on the backing filesystem, or 2 % of all inodes if that is less.
     pub const FREE_FLOOR_INODES: u64 = 10_000;
-    /// Free space below which a value being written may lack what its writer could not write.
+    /// Below this much free space the disk counts as full, and a passthrough write may have failed unnoticed.
     pub const FULL_DISK_BYTES: u64 = 256 << 10;
-    /// Free space from which on a new value is written with passthrough, where the daemon sees no error of a write.
+    /// A new value is written with passthrough, which hides write errors from the daemon, only with this much free space.
     pub const AMPLE_DISK_BYTES: u64 = 512 << 20;
-    /// Free space that counts as defended at least, where others take what evictions free.
+    /// The least free space that eviction counts as defending, when it judges whether other programs take what it frees.
     pub const RELIEF_LEAST_BYTES: u64 = 8 << 20;
-    /// How often btrfs is asked for what others have deleted, while its disk is short.
+    /// How often btrfs is synced while its disk is short of space, so that it shows the space of deleted files as free.
     pub const LATE_SPACE_PAUSE: Duration = Duration::from_millis(500);
-    /// How long these evictions rest at first;
+    /// The first pause of eviction after other programs have taken the disk space that it freed.
     pub const RELIEF_PAUSE: Duration = Duration::from_millis(50);
-    /// how often that time doubles,
+    /// How many times [`RELIEF_PAUSE`] is doubled at most, while other programs keep taking the freed space.
     pub const RELIEF_DOUBLINGS: u32 = 12;
-    /// and how often what others may take before the next pause is halved.
+    /// How many times, at most, the space that other programs may take before eviction pauses again is halved.
     pub const RELIEF_HALVINGS: u32 = 5;
-    /// For how long the disk has had room when all that is forgotten.
+    /// After the disk has had enough room for this long, the pauses of eviction start again from [`RELIEF_PAUSE`].
     pub const RELIEF_QUIET: Duration = Duration::from_secs(2);
     /// Empty directories that are reclaimed at once for a write that lacks room.
     pub const EVICTED_FOR_ROOM: usize = 32;
@@ -372,25 +372,25 @@ pub mod limits {
     pub const ROOM_TRIES: usize = 8;
     /// Victims in a row that could not be removed, after which one round of eviction gives up.
     pub const STUCK_VICTIMS: usize = 64;
-    /// For how long a finished value may wait for its name and be no victim, while there are others.
+    /// How long a newly closed value is young: it may be about to be renamed, so it is evicted only if no other key can be.
     pub const YOUNG: Duration = Duration::from_secs(2);
-    /// In a store of fewer keys only temporary files are young. So many of those may be young in any store.
+    /// In a store with fewer keys, only temporary files are young (see [`YOUNG`]). This many of those always may be.
     pub const FEWEST_WITH_YOUNG: u64 = 4;
-    /// For how long a closed temporary file is the last victim, if it is not renamed.
+    /// How long a closed temporary file that awaits its rename is evicted only after all other keys.
     pub(crate) const RENAME_AWAITED: Duration = Duration::from_secs(60);
-    /// Keys in a row that a search passes and the next one need not ask about, at least.
+    /// The shortest range of unevictable keys that a victim search remembers, so that the next search can skip it.
     pub const GAP_SLOTS: usize = 16;
-    /// Keys that one search for a victim sets aside for a reserve's sake, the index locked.
+    /// The most keys that a victim search sets aside for their tenant's reserve before it releases the index lock.
     pub const SET_ASIDE_AT_ONCE: usize = 1024;
-    /// Keys set aside that are asked whether they may go, of each tenant above its reserve.
+    /// How many set-aside keys a victim search checks again, for each tenant that is above its reserve.
     pub const ASKED_OF_ASIDE: usize = 64;
-    /// Keys whose time is over that the keeper deletes before it looks at anything else.
+    /// How many expired keys the keeper deletes before it turns to other work.
     pub const EXPIRED_AT_ONCE: usize = 256;
-    /// Until one that could not be deleted, or is being written, is tried again.
+    /// The delay before the keeper retries an expired key that could not be deleted, or is being written.
     pub const EXPIRE_AGAIN_SECONDS: i64 = 10;
-    /// Keys that the keeper looks at for their age in one part of a round.
+    /// How many keys' deadlines the keeper reads in one batch of its scan for keys with a time to live.
     pub const AGED_AT_ONCE: usize = 256;
-    /// Nodes that it searches for them, the index locked.
+    /// How many nodes that scan for keys with a time to live visits each time it locks the index.
     pub const AGED_SLOTS_AT_ONCE: usize = 16 << 10;
     /// Removals of different tenants that run at once.
     pub const REMOVALS_AT_ONCE: usize = 8;
@@ -398,19 +398,19 @@ pub mod limits {
     pub const FIRST_RETRY: Duration = Duration::from_millis(100);
     /// Longest pause between attempts at a removal.
     pub const LAST_RETRY: Duration = Duration::from_secs(30);
-    /// Pause after the ledger could not be asked.
+    /// The agent's pause after it has failed to read the ledger.
     pub const LEDGER_RETRY: Duration = Duration::from_secs(1);
-    /// Records that a start looks at before it sees whether it is to end, and tells how far it is.
+    /// How many records the scan at a start reads before it reports its progress and checks whether to stop.
     pub const SCANNED_AT_ONCE: usize = 256;
-    /// Threads that read the shard directories of a tenant where one was not in memory; of more directories of the upper level none is.
+    /// The most threads that read a tenant's shards ahead. A tenant with more upper-level shards is not read ahead.
     pub const READ_AHEAD_AT_ONCE: usize = 16;
-    /// How soon after that it is done again.
+    /// The least time between two read-aheads of shard directories.
     pub const READ_AHEAD_INTERVAL: Duration = Duration::from_millis(100);
     /// Most shard directories that are kept open.
     pub const OPEN_SHARDS: usize = 1024;
-    /// A daemon that may open fewer files keeps none.
+    /// A daemon whose limit of open files is below this keeps no shard directories open.
     pub const DESCRIPTORS_FOR_OPEN_SHARDS: u64 = 16 * OPEN_SHARDS as u64;
-    /// How long they are kept.
+    /// How long shard directories are kept open.
     pub const SHARDS_STAY_OPEN: Duration = Duration::from_secs(1);
     /// The most threads of a walk whose steps mostly wait for the disk.
     pub(crate) const DISK_WAITS_AT_ONCE: usize = 32;
@@ -418,59 +418,59 @@ pub mod limits {
     pub const START_THREADS: usize = 8;
     /// Threads that a removal deletes with, at most.
     pub const REMOVAL_THREADS: usize = 2;
-    /// How far the watch over values being written goes before others, as in nice(1), where that is permitted.
+    /// The nice(1) value of the write watch, which raises its priority if the daemon is permitted to.
     pub const WATCH_NICE: i32 = -10;
-    /// How far who looks through tenants stands back for everybody else, as in nice(1).
+    /// The nice(1) value of the thread that verifies idle tenants' records, which lowers its priority.
     pub const LOOK_NICE: i32 = 5;
-    /// How many times as long as such a thread others may have a processor that all of them want.
+    /// A background thread that has yielded the processor for some time then runs for that time divided by this.
     pub const OTHERS_TIME: u32 = 3;
-    /// How long all of them but one wait to see that nobody uses the store.
+    /// How long a background walk's extra threads sleep before they check again whether clients use the store.
     pub const MAKE_WAY: Duration = Duration::from_millis(20);
-    /// How long a put waits for room that is about to come, while it comes no closer to it.
+    /// How long a put waits for room that is about to be freed, if it makes no progress meanwhile.
     pub(crate) const ROOM_WAIT: Duration = Duration::from_secs(2);
     /// How long an evictor waits for the deletion of other evictors' victims.
     pub(crate) const VICTIM_WAIT: Duration = Duration::from_secs(30);
-    /// More than a filesystem's clock goes on at once.
+    /// An upper bound on one tick of the coarse clock that filesystems use for timestamps.
     pub const CLOCK_STEP: Duration = Duration::from_millis(20);
-    /// Of so many groups of a tenant's records one may have changed since its shards were looked through, for its removal to list.
+    /// An idle tenant is verified ahead of a removal once its changes exceed its number of evidence groups divided by this.
     pub const LISTED_BY_A_REMOVAL: usize = 16;
-    /// How often tenants are looked at that have changed.
+    /// How often the keeper looks for idle tenants whose changed records should be verified ahead of a removal.
     pub const LOOK_THROUGH_INTERVAL: Duration = Duration::from_secs(1);
-    /// Threads that a walk takes where all directories of the upper level are there; of fewer it takes as much fewer.
+    /// The threads that walk a tenant with a full set of upper-level shards. A tenant with fewer gets fewer threads.
     pub const WALKERS_OF_ALL: usize = 16;
-    /// Epoch directories that a removal deletes one after the other, each with all its threads; of more, each thread has its own.
+    /// Up to this many epoch directories are deleted in turn, each by all threads. With more, each thread takes whole ones.
     pub const DELETED_ONE_BY_ONE: usize = 4;
-    /// Directories that are made durable one by one; more are with their whole filesystem.
+    /// Up to this many directories are synced one by one. For more, the whole filesystem is synced.
     pub const SYNCED_ONE_BY_ONE: usize = 8;
-    /// Names that a removal takes out of the index before others get at it.
+    /// How many names a removal takes out of the index before it releases the lock.
     pub const HIDDEN_AT_ONCE: usize = 32;
     /// How often a removal logs that it is still waiting for the kernel to drop its cached entries.
     pub const FORGET_WAIT: Duration = Duration::from_secs(5);
-    /// Longest id of a removal request.
+    /// The longest id of a removal request, in bytes.
     pub const REQUEST_ID_BYTES: usize = 1024;
     /// Complete removal requests that the ledger keeps.
     pub const KEPT_REQUESTS: u64 = if cfg!(test) { 40 } else { 10_000 };
-    /// Requests older than those whose id still answers.
+    /// How many further requests, older than the [`KEPT_REQUESTS`], can still be found by their id.
     pub const KEPT_REQUEST_IDS: u64 = if cfg!(test) { 16 } else { 100_000 };
-    /// Deleted tenants whose last removal a ledger remembers by name. The others are dropped after as many requests.
+    /// How many deleted tenants a ledger remembers by name. It drops the others once in this many requests.
     pub const KEPT_DELETED_TENANTS: usize = 32;
-    /// Deleted tenants that one transaction of a store's ledger drops, while no tenant can be made.
+    /// How many deleted tenants one transaction drops from a store's ledger. No tenant can be created meanwhile.
     pub const TENANTS_DROPPED_AT_ONCE: usize = 1000;
     /// Retired storages that a fleet's ledger remembers, besides the targets of kept requests.
     pub const KEPT_RETIRED_STORAGES: usize = if cfg!(test) { 12 } else { 1000 };
-    /// Records that one submission drops at most, so that none pays for all.
+    /// The most old requests, ids or retired storages that one operation drops from the ledger, which bounds its cost.
     pub const DROPPED_AT_ONCE: usize = 16;
-    /// Tokens that a storage may have offered without an answer.
+    /// The most registration tokens that a storage keeps while it does not know which one the ledger has.
     pub const OPEN_TOKENS: usize = 64;
-    /// Longest request for metrics.
+    /// The longest HTTP request that the metrics endpoint accepts.
     pub const SCRAPE_BYTES: usize = 8 << 10;
-    /// How long one may take to ask for metrics, and to take the answer.
+    /// How long a client of the metrics endpoint may take to send its request, and to receive the response.
     pub const SCRAPE_WAIT: Duration = Duration::from_secs(2);
-    /// Pause after a connection for metrics could not be accepted.
+    /// The pause after the metrics endpoint has failed to accept a connection.
     pub const SCRAPE_RETRY: Duration = Duration::from_millis(100);
-    /// How long whoever reads the metrics waits for the disk of the ledger,
+    /// How long a reader of the metrics waits for a query of the ledger, whose disk may be slow.
     pub const QUESTION_WAIT: Duration = Duration::from_secs(1);
-    /// and how many may wait at once.
+    /// The most queries of the ledger that run at once for readers of the metrics or of the virtual files.
     pub const QUESTIONS_AT_ONCE: usize = 4;
     /// The size of redb's cache for the ledger. The kernel caches the file too, so a larger one would only fill up with
     /// old requests, and cost each start more page faults.

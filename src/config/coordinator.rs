@@ -1,7 +1,7 @@
-//! Who keeps the removal requests: the text forms of that.
+//! Parses the settings that choose the coordinator, which keeps the ledger of removal requests.
 //!
-//! `etcd://HOST:PORT[,HOST:PORT...]/PREFIX[?NAME=VALUE&...]`; a file may say the same and more, a line each, so that no
-//! secret need be on a command line, which everybody on the machine can read.
+//! The URL has the form `etcd://HOST:PORT[,HOST:PORT...]/PREFIX[?NAME=VALUE&...]`. A file can give the same settings, one
+//! per line, and also a password, which must not be on a command line that every user of the machine can read.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,13 +11,13 @@ use std::sync::Arc;
 use super::text::{QUOTES, saved_text};
 use crate::error::{Error, Result, invalid};
 
-/// Who keeps the removal requests.
+/// Where the ledger of removal requests is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Coordinator {
     /// The store's own ledger.
     #[default]
     Local,
-    /// A cluster that other hosts ask as well.
+    /// An etcd cluster that the hosts of a fleet share.
     Etcd(EtcdSettings),
 }
 
@@ -26,27 +26,27 @@ pub enum Coordinator {
 pub struct EtcdSettings {
     /// `HOST:PORT`, at least one.
     pub endpoints: Vec<String>,
-    /// What every key begins with; no slash at either end.
+    /// The prefix of the ledger's keys, without a slash at either end.
     pub prefix: String,
-    /// Absent where the connection is plain.
+    /// `None` if the connection does not use TLS.
     pub tls: Option<EtcdTls>,
-    /// Absent where etcd asks nobody who he is.
+    /// `None` if etcd has no authentication.
     pub user: Option<EtcdUser>,
-    /// Reads all of this again, where a file said some of it: passwords and certificates change.
+    /// Rereads these settings, since passwords and certificates change. `None` if their file cannot be read twice.
     pub again: Option<Again>,
 }
 
-/// How to read the settings again.
+/// A function that reads the coordinator's settings again.
 #[derive(Clone)]
 pub struct Again(Arc<dyn Fn() -> Result<Coordinator> + Send + Sync>);
 
 impl Again {
-    /// To be read so.
+    /// Wraps the function that reads the settings.
     pub fn new(read: impl Fn() -> Result<Coordinator> + Send + Sync + 'static) -> Again {
         Again(Arc::new(read))
     }
 
-    /// What they are.
+    /// Reads the current settings.
     pub fn read(&self) -> Result<Coordinator> {
         (self.0)()
     }
@@ -59,7 +59,7 @@ impl fmt::Debug for Again {
 }
 
 impl PartialEq for Again {
-    /// Where settings come from makes them no others.
+    /// Always true, so that two settings are equal whatever their source.
     fn eq(&self, _other: &Again) -> bool {
         true
     }
@@ -67,30 +67,30 @@ impl PartialEq for Again {
 
 impl Eq for Again {}
 
-/// Whom to believe, and who we are.
+/// The PEM files for a TLS connection to etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdTls {
-    /// Certificates, one of which has signed that of etcd.
+    /// The certificates of the authorities that may have signed etcd's certificate.
     pub ca: PathBuf,
-    /// Our own certificate and its key.
+    /// The client's certificate and its private key.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
 /// A user of etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdUser {
-    /// Its name.
+    /// The user's name.
     pub name: String,
-    /// Its password.
+    /// The user's password.
     pub password: Secret,
 }
 
-/// A text that is not shown.
+/// A string that `Debug` does not print, such as a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text, for the one who asks for it.
+    /// Returns the secret text.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -102,71 +102,71 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Bounds of what is asked of etcd.
+/// The timeouts, intervals and batch sizes of the calls to etcd.
 pub mod limits {
     use std::time::Duration;
 
     /// How long a connection to an endpoint of etcd may take.
     pub const ETCD_CONNECT_WAIT: Duration = Duration::from_secs(1);
-    /// How long one answer of it may take.
+    /// How long one call to one endpoint may take.
     pub const ETCD_ATTEMPT_WAIT: Duration = Duration::from_secs(3);
-    /// How long all endpoints are asked before a call fails; while none has answered for so long, each is asked once.
+    /// How long a call is retried on all endpoints. After so long without any answer, a call tries each endpoint only once.
     pub const ETCD_PATIENCE: Duration = Duration::from_secs(6);
     /// Pause after the first round over the endpoints; each further one doubles it.
     pub const ETCD_FIRST_PAUSE: Duration = Duration::from_millis(20);
     /// Longest pause between such rounds.
     pub const ETCD_LAST_PAUSE: Duration = Duration::from_millis(500);
-    /// How long a change of the ledger is repeated while others are faster.
+    /// How long a change of the ledger is retried while it loses races with other hosts.
     pub const ETCD_CONTENTION_WAIT: Duration = Duration::from_secs(20);
-    /// How often a daemon asks what is pending, in a small fleet.
+    /// How often a daemon polls for pending removals, in a small fleet.
     pub const ETCD_POLL: Duration = Duration::from_secs(2);
-    /// How often all daemons of a large one do, together.
+    /// The most polls per second of all daemons together. In a large fleet, each daemon polls less often to keep to it.
     pub const ETCD_POLLS_A_SECOND: u32 = 200;
-    /// The largest fleet in which each daemon is told of requests, beside asking.
+    /// The largest fleet whose daemons watch etcd for new requests, in addition to polling.
     pub const ETCD_WATCHERS: usize = 1_000;
-    /// How long it is told before it asks to be told again.
+    /// How long one watch stream lasts before the daemon opens a new one.
     pub const ETCD_WATCH: Duration = Duration::from_secs(60);
-    /// How often they renew their leases, together.
+    /// The most lease renewals per second of all daemons together.
     pub const ETCD_RENEWALS_A_SECOND: u32 = 100;
-    /// How often a daemon notes that it runs, in a small fleet.
+    /// How often a daemon writes its heartbeat to etcd, in a small fleet.
     pub const ETCD_NOTE: Duration = Duration::from_secs(60);
-    /// How often all daemons of a large one do, together.
+    /// The most heartbeats per second of all daemons together.
     pub const ETCD_NOTES_A_SECOND: u32 = 20;
-    /// What an operator's word moves the generations on by: above all that a ledger can have lost.
+    /// How many generations `fencefs bump` skips. It is more than a restored ledger can have lost.
     pub const BUMP_GENERATIONS: u64 = 1_000_000_000;
-    /// Longest answer of etcd.
+    /// The largest response that is accepted from etcd.
     pub const ETCD_ANSWER_BYTES: u64 = 256 << 20;
-    /// Keys of a kind that one answer brings.
+    /// The number of keys of one kind in each page of a paged read.
     pub const ETCD_PART: usize = if cfg!(test) { 100 } else { 500 };
-    /// Questions in one call: etcd takes one more, which says which ledger it is.
+    /// The most ranges in one read. etcd allows 128 operations in a transaction, and one reads the ledger's ID.
     pub const ETCD_QUESTIONS: usize = 127;
-    /// Storages whose acknowledgements are asked for at once.
+    /// The most storages whose acknowledgements are read in one batch, and the most keys in one batch of writes.
     pub const ETCD_MARKS_AT_ONCE: usize = 120;
-    /// And how many at first, by one who looks whether a request is complete.
+    /// The number of storages in the first batch, when a daemon checks whether a request is complete.
     pub const ETCD_FIRST_MARKS: usize = 2;
-    /// For how long at most is looked whether a daemon that is to be forgotten still renews its lease.
+    /// The longest that `fencefs forget` waits to see whether a storage's daemon still renews its lease.
     pub const ETCD_ABSENCE_SECONDS: i64 = 20;
-    /// How long a daemon that does not answer any more is shown as there, in a small fleet.
+    /// The length of a daemon's lease in a small fleet. A dead daemon is shown as present until its lease expires.
     pub const ETCD_LEASE: Duration = Duration::from_secs(30);
 }
 
-/// What was said about a coordinator so far, in one place or another.
+/// The coordinator's settings as collected from the command line and a file, before they are checked together.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CoordinatorWords {
     url: Option<(Vec<String>, String)>,
     local: bool,
-    /// A file has had its say.
+    /// Whether a file has been added.
     has_file: bool,
     options: Vec<(String, Secret)>,
 }
 
-/// Names that a file may give a value to. Of them `password` stands only there.
+/// The names of the options. `password` is allowed only in a file, and `config` only in a URL.
 const NAMES: [&str; 6] = ["ca", "cert", "key", "user", "password", "config"];
 
 impl FromStr for CoordinatorWords {
     type Err = Error;
 
-    /// What stands on a command line.
+    /// Parses the coordinator that is given on the command line.
     fn from_str(text: &str) -> Result<Self> {
         let mut words = CoordinatorWords::default();
         words.url(text)?;
@@ -181,12 +181,12 @@ impl FromStr for CoordinatorWords {
 }
 
 impl CoordinatorWords {
-    /// The file that the command line names as having more.
+    /// The file with further settings that the URL names with `config=`.
     pub fn file(&self) -> Option<PathBuf> {
         self.value("config").map(PathBuf::from)
     }
 
-    /// Adds what stands in a file: a `NAME=VALUE` a line, in quotes or not, and comments behind a `#`. What was said before counts.
+    /// Adds a file's `NAME=VALUE` lines. Values may be quoted, and `#` begins a comment. Earlier settings win.
     pub fn add_file(&mut self, saved: impl AsRef<[u8]>) -> Result<()> {
         self.has_file = true;
         for (line, number) in saved_text(saved.as_ref()).lines().map(str::trim).zip(1..) {
@@ -199,7 +199,7 @@ impl CoordinatorWords {
     }
 
     fn add_line(&mut self, line: &str) -> Result<()> {
-        // What is no name may be a secret, and is not repeated.
+        // An invalid line may contain a secret, so the error does not quote it.
         let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric());
         let named = line.strip_prefix("export ").unwrap_or(line).split_once('=');
         let Some((name, value)) = named.filter(|(name, _)| is_name(name.trim())) else {
@@ -217,12 +217,12 @@ impl CoordinatorWords {
         }
     }
 
-    /// Whether a file that says this is nobody else's to read.
+    /// Whether the settings include a password, so that their file must not be readable by other users.
     pub fn has_secret(&self) -> bool {
         self.value("password").is_some()
     }
 
-    /// The coordinator that all of it makes.
+    /// Checks that the collected settings fit together, and returns the coordinator that they describe.
     pub fn coordinator(&self) -> Result<Coordinator> {
         let Some((endpoints, prefix)) = self.url.clone() else {
             if self.options.is_empty() && (self.local || !self.has_file) {
@@ -284,13 +284,13 @@ impl CoordinatorWords {
             return Ok(());
         }
         let form = "local, or etcd://HOST:PORT[,HOST:PORT...]/PREFIX";
-        // The text itself may hold what should not be shown again.
+        // The error does not quote the text, which may contain a secret.
         let scheme = text.get(.."etcd://".len()).filter(|scheme| scheme.eq_ignore_ascii_case("etcd://"));
         let Some(rest) = scheme.map(|scheme| &text[scheme.len()..]) else {
             return Err(invalid(format!("a coordinator is {form}")));
         };
         let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
-        // Whoever is used to URLs writes user and password before it.
+        // People who are used to URLs may write `user:password@host`.
         if place.contains('@') {
             return Err(invalid(
                 "a coordinator's URL cannot contain a user: put user= and password= in a file and use \
@@ -318,13 +318,13 @@ impl CoordinatorWords {
     }
 }
 
-/// The value of a line: what is in the quotes around it, or what stands before a comment. A password without quotes is all that stands
-/// there: it may hold anything.
+/// Extracts a line's value: the text inside its quotes, or the text before a comment. A password without quotes is the
+/// whole rest of the line, since it may contain any character.
 fn value_of<'a>(name: &str, text: &'a str) -> Result<&'a str> {
     let is_password = name == "password";
     let is_comment = |rest: &str| rest.trim_start().is_empty() || rest.trim_start().starts_with('#');
     let quoted = QUOTES.iter().find_map(|(begin, end)| Some((*end, text.strip_prefix(*begin)?)));
-    // In a password bent ones may be meant.
+    // Curly quotes may be part of a password, so only ASCII quotes are stripped from one.
     if let Some((quote, rest)) = quoted.filter(|(quote, _)| !is_password || quote.is_ascii()) {
         match rest.split_once(quote) {
             Some((value, rest)) if is_comment(rest) => return Ok(value),
@@ -342,7 +342,7 @@ fn is_plain_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
 }
 
-/// `HOST:PORT`, `[IPv6]:PORT`; whether there is such a host is another question.
+/// Whether the text has the form `HOST:PORT` or `[IPv6]:PORT`. The host is not looked up.
 fn is_endpoint(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let is_port = port.parse::<u16>().is_ok_and(|port| port > 0) && port.bytes().all(|b| b.is_ascii_digit());
@@ -476,7 +476,7 @@ mod tests {
                 assert_eq!((user.name.as_str(), user.password.expose()), ("\u{e9}", "\u{4e2d}"));
             }
         }
-        // In Latin-1: a comment is nobody's value.
+        // A file in Latin-1 is accepted if its non-ASCII bytes are only in comments.
         let mut words = CoordinatorWords::default();
         words.add_file(b"# \xfcber\ncoordinator=local").unwrap();
         assert_eq!(words.coordinator().unwrap(), Coordinator::Local);

@@ -1,4 +1,4 @@
-//! Choices of eviction.
+//! The settings of eviction.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -6,18 +6,18 @@ use std::time::Duration;
 use super::{choice, parse_duration};
 use crate::error::{Error, Result, invalid};
 
-/// Which key goes when room is needed.
+/// The eviction policy, which chooses the key to evict when room is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PolicyName {
     /// First published, first out.
     Fifo,
     /// Least recently opened or published, first out.
     Lru,
-    /// The same, but the keys of one run of a client from its end.
+    /// Like `Lru`, but the keys that one process used in sequence (a run) are evicted from the last to the first.
     LruChain,
     /// The least frequently used of those that were not used for a while: multi-queue replacement.
     Mq,
-    /// The same, but the keys of one run of a client from its end.
+    /// Like `Mq`, but the keys that one process used in sequence (a run) are evicted from the last to the first.
     MqChain,
 }
 
@@ -76,10 +76,10 @@ impl FromStr for TenantEviction {
 /// Parameters of the multi-queue policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictOptions {
-    /// Queues, by the logarithm of the frequency.
+    /// The number of queues. The logarithm of a key's frequency of use chooses its queue.
     pub queues: u8,
-    /// Accesses, in percent of the keys, after which an unused key drops a queue. A hit counts as 2.75, a new key as
-    /// 1/16.
+    /// The number of accesses to the store, in percent of its keys, after which an unused key moves to a lower queue. A hit
+    /// counts as 2.75 accesses, and a new key as 1/16.
     pub lifetime_percent: u32,
     /// Evicted keys whose frequency is remembered, in percent of the keys.
     pub ghosts_percent: u32,
@@ -93,11 +93,11 @@ impl Default for EvictOptions {
 
 /// Most queues of an eviction policy: a key's frequency is counted up to 31.
 pub const MAX_QUEUES: u8 = 5;
-/// The longest lifetime, and the most ghosts, in percent of the keys.
+/// The upper limit of `lifetime_percent` and `ghosts_percent` in [`EvictOptions`].
 pub const MAX_EVICT_PERCENT: u32 = 10_000;
 
 impl EvictOptions {
-    /// Parameters in range; what is not given is the default.
+    /// Checks that the parameters are in range. A parameter that is `None` gets its default.
     pub fn new(queues: Option<u8>, lifetime: Option<u32>, ghosts: Option<u32>) -> Result<Self> {
         let default = Self::default();
         let options = EvictOptions {
@@ -121,9 +121,9 @@ impl EvictOptions {
     }
 }
 
-/// How often the eviction order is written while keys are used, where nobody says otherwise.
+/// The default interval at which the eviction order is saved to the disk while keys are being used.
 pub const DEFAULT_ORDER_INTERVAL: Duration = Duration::from_secs(300);
-/// The longest that the order may stay unwritten.
+/// The longest allowed interval between two saves of the eviction order.
 pub const MAX_ORDER_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Parses how often the eviction order is written, up to a day.

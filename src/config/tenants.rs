@@ -37,7 +37,7 @@ pub(crate) struct Declaration {
     pub(crate) limits_line: usize,
 }
 
-/// `None` leaves a setting as it is. `Some(None)` removes a limit.
+/// A tenant's settings in the file. `None` leaves a setting as it is, and `Some(None)` removes a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DeclaredSettings {
     pub(crate) uid: Option<u32>,

@@ -1,4 +1,4 @@
-//! What people type and read: sizes, durations, percents, modes, words, and the files that they save.
+//! Parses and formats what people type: sizes, durations, percentages, modes, names of choices, and text files.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 use super::MAX_FENCE_WAIT;
 use crate::error::{Error, Result, invalid};
 
-/// Most digits after the point of a fraction: what keeps every product below within `u128`.
+/// The most digits after a decimal point. The limit keeps the products in [`scale`] within `u128`.
 const MAX_FRACTION_DIGITS: usize = 9;
 
-/// Least size that is taken for bytes without being told.
+/// The smallest size, other than 0, that is accepted without a unit.
 const LEAST_PLAIN_SIZE: u64 = 1 << 20;
 
-/// Quotes, and how they end. Word processors bend them.
+/// The pairs of opening and closing quotes, including the curly ones that word processors insert.
 pub(super) const QUOTES: [(char, char); 4] =
     [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
 
-/// What somebody meant who typed a value: without blanks and quotes around it.
+/// Strips the whitespace and the quotes around a value that a person typed.
 pub fn typed(text: &str) -> &str {
     let text = text.trim_matches(is_blank);
     let inside = |(begin, end): &(char, char)| text.strip_prefix(*begin)?.strip_suffix(*end);
@@ -24,7 +24,7 @@ pub fn typed(text: &str) -> &str {
     bare.map_or(text, |bare| bare.trim_matches(is_blank))
 }
 
-/// Which of these names somebody meant: in whatever letters, and with either mark between words.
+/// Finds the entry of `names` that `text` names, ignoring case and treating `_` as `-`.
 pub fn named<T: Copy>(text: &str, names: &[(&'static str, T)]) -> Option<(&'static str, T)> {
     let word = typed(text).replace('_', "-");
     names.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word)).copied()
@@ -49,8 +49,8 @@ pub(crate) fn unusual_space(text: &str) -> Option<String> {
     text.chars().find(|c| c.is_whitespace() && !c.is_ascii()).map(character_name)
 }
 
-/// The text of a file as a person has saved it: in UTF-8, or in UTF-16 as some programs write it, with a mark of that or
-/// without, and with whatever ends of lines. A byte that is neither becomes U+FFFD.
+/// Decodes a text file in UTF-8 or UTF-16, with or without a byte order mark, and converts its line ends to LF. Invalid
+/// bytes become U+FFFD.
 pub fn saved_text(bytes: &[u8]) -> String {
     let utf16 = |read: fn([u8; 2]) -> u16, bytes: &[u8]| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
@@ -64,8 +64,8 @@ pub fn saved_text(bytes: &[u8]) -> String {
     text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Parses a size: `100G` and `100GiB` count in 1024, `100GB` in 1000, a plain number is bytes; `1.5G` is fine. A plain number
-/// that is small has lost its unit: a store that is cut to 100 bytes loses all that it has.
+/// Parses a size: `100G` and `100GiB` count in 1024, `100GB` in 1000, a plain number is bytes; `1.5G` is fine. A small
+/// plain number is refused as a forgotten unit, because a quota of 100 bytes would evict the whole store.
 pub fn parse_size(text: &str) -> Result<u64> {
     let text = typed(text);
     let (number, unit) = split_number("size", text)?;
@@ -107,7 +107,7 @@ impl DiskAmount {
     /// The quota of a store without `--size`.
     pub(crate) const DEFAULT_QUOTA: DiskAmount = DiskAmount::Percent(90);
 
-    /// The bytes on a filesystem of this size.
+    /// The amount in bytes, on a filesystem of `disk_bytes`.
     pub(crate) fn bytes_of(self, disk_bytes: u64) -> u64 {
         match self {
             DiskAmount::Bytes(bytes) => bytes,
@@ -144,8 +144,8 @@ pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
     }
 }
 
-/// Parses a duration with its units: `500ms`, `1s`, `2m`, `1h`, `7d`, `1m30s`; `0` needs none. A large `M` is months to some programs,
-/// and nothing here.
+/// Parses a duration with its units: `500ms`, `1s`, `2m`, `1h`, `7d`, `1m30s`; `0` needs none. A capital `M` is refused,
+/// because it means months to some programs.
 pub fn parse_duration(text: &str) -> Result<Duration> {
     let text = typed(text);
     let mut sum = 0_u64;
@@ -162,7 +162,7 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
     }
 }
 
-/// One number of a duration, with its unit.
+/// Converts one number and its unit to nanoseconds. `text` is the whole duration, for messages.
 fn nanoseconds(text: &str, number: &str, unit: &str) -> Result<u64> {
     let small = if unit == "M" { String::new() } else { unit.to_ascii_lowercase() };
     let unit_ns = match small.as_str() {
@@ -219,7 +219,7 @@ pub fn parse_whole<T: TryFrom<u64>>(text: &str) -> Result<T> {
     whole.ok_or_else(|| invalid("it is too large, or not a whole number in plain digits such as 1000"))
 }
 
-/// Parses a user or group ID. The kernel takes the largest number for no ID.
+/// Parses a user or group ID. `u32::MAX` is refused, because it means "no ID" to the kernel.
 pub(crate) fn parse_id(text: &str) -> Result<u32> {
     let number = parse_whole(text).ok().filter(|n| *n < u32::MAX);
     number.ok_or_else(|| invalid("it is not a numeric user or group ID (`id NAME` shows them)"))
@@ -267,7 +267,7 @@ pub fn format_size(size_bytes: u64) -> String {
     }
 }
 
-/// The number that a text begins with, and the unit that follows it.
+/// Splits a text into the number at its start and the unit that follows.
 fn split_number<'a>(what: &str, text: &'a str) -> Result<(&'a str, &'a str)> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(end);
@@ -286,7 +286,7 @@ fn not_number(what: &str, text: &str) -> Error {
     invalid(format!("{what} {text:?} does not begin with a number such as 10 or 1.5"))
 }
 
-/// `number` times `unit`, rounded down; a fraction of the smallest unit and anything above `u64` is refused.
+/// `number` times `unit`, rounded down. Refuses a fraction if `unit` is 1, and a result that does not fit in `u64`.
 fn scale(what: &str, text: &str, number: &str, unit: u128) -> Result<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let all_digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());

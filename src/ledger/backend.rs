@@ -1,8 +1,8 @@
-//! The ledger's file as redb sees it.
+//! The storage backend through which redb reads and writes the ledger's file.
 //!
-//! A removal is what people ask for when the disk is full. So the file owns blocks beyond its end, as much again as it
-//! holds, which is what redb next grows it by, and some more: they are its own whatever else fills the disk, and nothing has to be
-//! given up and won back. Nobody sees them but du; a copy of the file does without, until it is opened.
+//! People often ask for a removal when the disk is full, so the ledger must be able to grow then. The file therefore has
+//! blocks preallocated beyond its end: as much again as its length, which is what redb next grows it by, and a margin. Only
+//! du(1) shows these blocks. A copy of the file lacks them until it is opened.
 //!
 //! The preallocated space can still be insufficient, for example after a btrfs snapshot. The request then
 //! fails with ENOSPC, and nothing is damaged.
@@ -26,14 +26,14 @@ use rustix::io::Errno;
 use super::commit_slot::{HEADER_BYTES, follow_newest};
 use crate::error::Result;
 
-/// Kept beyond twice the length. A small ledger shrinks to half its size between commits, and then grows twice.
+/// The margin that is preallocated beyond twice the length. A small ledger halves between commits, and then grows twice.
 const MORE_ROOM_BYTES: u64 = 256 << 10;
 const BLOCK_BYTES: u64 = 4096;
-/// In how many pieces the room is allocated.
+/// The number of fallocate(2) calls into which a preallocation is divided.
 const PIECES: u64 = 32;
-/// More than a ledger with a full history takes.
+/// The limit of [`read_ahead`]. A ledger with a full history is smaller.
 const MOST_READ_AHEAD_BYTES: u64 = 64 << 20;
-/// The kernel reads at most its window ahead for one call, and that is rarely smaller.
+/// The size of one read-ahead request. The kernel cuts a request to its read-ahead window, which is rarely smaller.
 const READ_AHEAD_BYTES: NonZeroU64 = NonZeroU64::new(128 << 10).unwrap();
 
 /// Asks the disk for the whole file at once. redb checks each page at an open, one after another, while clients wait.
@@ -50,14 +50,14 @@ pub(super) fn read_ahead(file: &File) {
 #[derive(Debug)]
 pub(super) struct Backend {
     file: File,
-    /// Whether the room for the next growth could not be had, and is to be tried for again.
+    /// Whether the preallocation for the next growth has failed. The next sync then tries it again.
     is_short: AtomicBool,
     #[cfg(test)]
     pub(super) faults: Arc<super::tests::Faults>,
 }
 
 impl Backend {
-    /// Takes the file; what a failed sync may have left in the page cache, and not on the disk, is not believed.
+    /// Drops the file from the page cache first, since a failed sync may have left pages there that are not on the disk.
     pub(super) fn new(file: File) -> Self {
         if let Err(errno) = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed) {
             log::debug!("cannot drop the ledger's file from the page cache: {errno}");
@@ -73,12 +73,12 @@ impl Backend {
         backend
     }
 
-    /// Has the next growth's blocks beyond the end of the file, if the disk has them now.
+    /// Preallocates the blocks for the next growth beyond the end of the file, if the disk has room for them now.
     fn keep_room(&self) {
         let is_short = match self.file.metadata().map(|found| found.len()) {
-            // It is being made: how long it will be is not known yet.
+            // The file is being created, and its length is not known yet.
             Ok(0) => false,
-            // A filesystem that reserves nothing is not asked again.
+            // A filesystem that does not support fallocate(2) is not asked again.
             Ok(len) => self
                 .reserve(len.saturating_mul(2).saturating_add(MORE_ROOM_BYTES))
                 .is_err_and(|errno| errno != Errno::OPNOTSUPP),
@@ -89,7 +89,7 @@ impl Backend {
         }
     }
 
-    /// Blocks up to `len`, which is not the file's length yet: what stops half-way leaves a length that redb knows.
+    /// Allocates blocks up to `len` without changing the file's length, so that a partial failure leaves a valid length.
     fn reserve(&self, len: u64) -> Result<(), Errno> {
         let allocate =
             |offset, bytes| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, bytes);
@@ -112,7 +112,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Where tests let one of the calls that change the file fail.
+    /// Called before each change of the file, so that tests can inject an error.
     fn changing(&self) -> io::Result<()> {
         #[cfg(test)]
         self.faults.check()?;
@@ -120,7 +120,7 @@ impl Backend {
     }
 }
 
-/// The same by name, from outside the process.
+/// The fail point through which tests outside the process inject such an error.
 fn changing() -> Result<()> {
     step!("ledger.disk");
     Ok(())
@@ -148,7 +148,7 @@ impl StorageBackend for Backend {
             }
         }
         self.file.set_len(len)?;
-        // Shrinking gave away what was kept.
+        // Shrinking the file frees its preallocated blocks.
         self.keep_room();
         Ok(())
     }
@@ -166,7 +166,7 @@ impl StorageBackend for Backend {
         self.file.write_all_at(data, offset)
     }
 
-    /// One opening at a time; redb asks for the whole file when parts are not supported.
+    /// Locks the whole file, so that it is open only once. redb falls back to the whole file if a range is unsupported.
     fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
         if !matches!(start, Bound::Unbounded | Bound::Included(0)) || end != Bound::Unbounded {
             return Err(BackendError::Unsupported);

@@ -1,4 +1,4 @@
-//! The baseline: the least epoch of each name, which stands for the rows of deleted tenants. Plain values.
+//! The baseline: a lower bound on the epoch of each tenant name, which replaces the ledger's rows of deleted tenants.
 //!
 //! When the rows of a deleted tenant are dropped, the baseline's generation rises to that tenant's last removal. It holds for
 //! every name, so the epoch does not fall if the name returns. The tenants that stay are *named*: each keeps the
@@ -6,7 +6,7 @@
 //!
 //! `control/model/deleted_tenants.rs` checks these rules:
 //!
-//! 1. A floor goes only when its tenant has no open request, and in one transaction with the rise of the baseline.
+//! 1. A floor is deleted only when its tenant has no open request, and in the transaction that raises the baseline.
 //! 2. A store deletes its acknowledgement only after the floor, and its marker only when it lacks the tenant and the
 //!    name's baseline has reached the marker.
 //! 3. A store that has not noted all requests up to a tenant's baseline is a snapshot. It clears that tenant.
@@ -36,14 +36,14 @@ use serde::{Deserialize, Serialize};
 use crate::key::Tenant;
 use crate::scope::Generation;
 
-/// The key of the generation among the names. No tenant has this name.
+/// The key under which `generation` is stored among the tenants' names. No tenant can have this name.
 const UNNAMED: &str = "*";
 
-/// The least epoch of each name.
+/// The lowest epoch that programs can see for each tenant name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, u64>", into = "BTreeMap<String, u64>")]
 pub struct Baseline {
-    /// The highest generation of a tenant whose rows were dropped.
+    /// The highest generation among the tenants whose rows were dropped. It is the baseline of every name not in `named`.
     pub(crate) generation: Generation,
     /// The tenants that keep an earlier baseline.
     pub(super) named: BTreeMap<Tenant, Generation>,
@@ -54,7 +54,7 @@ impl Baseline {
         self.named.get(tenant).copied().unwrap_or(self.generation)
     }
 
-    /// The baseline that is nowhere below these two. It has the names of the later one, so old names go.
+    /// Returns the higher of the two baselines for each name. Only names that `other` lists stay, unless `self` is later.
     pub(crate) fn merged(&self, other: &Baseline) -> Baseline {
         let own_names = self.named.keys().filter(|_| self.generation > other.generation);
         let mut named = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! Which ledger a storage takes part in. One, for good: generations of another are other numbers, and a marker of this
-//! one would cover them, so that a removal would be acknowledged that never was.
+//! Binds a storage to one ledger for good. Another ledger uses the same generations for other requests, so the storage's
+//! markers would cover those, and the storage would acknowledge removals that it never carried out.
 
 use redb::{ReadTransaction, TableDefinition, TableError};
 use uuid::Uuid;
@@ -15,22 +15,22 @@ use super::{Ledger, last_requests, row, tables};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::scope::Generation;
 
-/// `ledger`, `name`, `registered`, `bumped`: absent where the storage keeps its requests itself.
+/// Stores the [`Binding`], under the keys `ledger`, `name`, `registered` and `bumped`. Missing with a local ledger.
 const COORDINATOR: TableDefinition<&str, &str> = TableDefinition::new("coordinator");
 
-/// The ledger elsewhere that a storage takes part in.
+/// The fleet's ledger that a storage has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Binding {
     ledger: Uuid,
     name: String,
     registered: bool,
-    /// Up to which generation an operator had vouched for it when the storage last registered.
+    /// The generation that the last `fencefs bump` had moved the ledger to when the storage last registered.
     bumped: Generation,
 }
 
 fn binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
     let table = match tx.open_table(COORDINATOR) {
-        // Of a store from before there were coordinators, or of one that never had one.
+        // The store has never had a coordinator.
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
         opened => opened?,
     };
@@ -44,12 +44,12 @@ fn binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
 }
 
 impl StorageFile {
-    /// Takes part in a ledger: the one that it took part in before, or its first. A storage with a past joins after all
-    /// that it has applied.
+    /// Registers the storage with a ledger, which must be the one that it used before, if any. At the first registration,
+    /// the ledger's generations are raised above all that the storage has seen.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for another ledger than before, and while its own has removals to carry out; [`Kind::Stale`] for
-    /// a ledger that is older than what this storage knows of it; what [`Ledger::register`] says.
+    /// [`Kind::Invalid`] if a fleet's storage is given a local ledger, or would join a fleet with local removals pending;
+    /// [`Kind::Stale`] for another fleet's ledger, or one that went backwards; the errors of [`Ledger::register`].
     pub fn take_part(&self, ledger: &dyn Ledger) -> Result<()> {
         self.take_part_by(ledger, || self.register_with(ledger))
     }
@@ -82,7 +82,7 @@ impl StorageFile {
             )),
             (Some(_), Some(bound)) => {
                 let bumped = ledger.bumped()?;
-                // Its numbers are above all that this storage knows: nothing of its past covers what comes.
+                // After a new bump above all that this storage knows, no old marker can cover a future request.
                 let is_vouched_for = bumped > bound.bumped && bumped >= self.highest_known()?;
                 if !is_vouched_for {
                     self.refuse_an_older(ledger, bound.registered)?;
@@ -93,7 +93,7 @@ impl StorageFile {
             (Some(id), None) => {
                 self.refuse_open_requests()?;
                 ledger.raise(self.highest_known()?)?;
-                // First: from here on its own ledger is not used any more, whatever becomes of the rest.
+                // Bind first, so that the local ledger is never used again, even if the registration fails.
                 self.bind(ledger, id, None)?;
                 let bumped = ledger.bumped()?;
                 register()?;
@@ -102,17 +102,17 @@ impl StorageFile {
         }
     }
 
-    /// Whether this storage takes part in a ledger elsewhere.
+    /// Whether this storage has joined a fleet's ledger.
     pub(super) fn is_bound(&self) -> Result<bool> {
         Ok(self.database().read(binding)?.is_some())
     }
 
-    /// The ledger elsewhere that this storage takes part in, as messages call it.
+    /// The name of the fleet's ledger that this storage has joined, for messages. `None` if its ledger is local.
     pub fn coordinator(&self) -> Result<Option<String>> {
         Ok(self.database().read(binding)?.map(|bound| bound.name))
     }
 
-    /// Notes the ledger, and, once it is registered there, up to where an operator has vouched for it.
+    /// Records the binding on the disk. Once the storage has registered, `registered` is the ledger's last bump.
     fn bind(&self, ledger: &dyn Ledger, id: Uuid, registered: Option<Generation>) -> Result<()> {
         let is_bumped = self.database().write(|tx| {
             let mut is_bumped = false;
@@ -128,7 +128,7 @@ impl StorageFile {
                     last_requests::forget(tx)?;
                 }
             }
-            // A storage that took part once had its data: a start without it is refused.
+            // This row shows that the store has been in use, so that a start is refused if the store's data is missing.
             let mut storages = tx.open_table(tables::STORAGES)?;
             if tables::member(&storages, self.database().storage())?.is_none() {
                 let member = Member { token: Uuid::nil(), retired: false };
@@ -142,13 +142,13 @@ impl StorageFile {
         Ok(())
     }
 
-    /// A ledger that lost what this storage has seen of it would give the same generations again, for other requests.
+    /// Refuses a ledger that has lost what this storage has seen. It would reuse those generations for other requests.
     fn refuse_an_older(&self, ledger: &dyn Ledger, registered: bool) -> Result<()> {
         let standing = match ledger.standing(self.identity()) {
             Err(e) if e.kind() == Kind::NotFound && registered => {
                 return Err(went_backwards(ledger, "it does not know this store any more"));
             }
-            // Not registered yet, or not to be: registering says so.
+            // The storage has not registered yet, or may not register. The registration that follows handles both cases.
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(()),
             standing => standing?,
         };
@@ -181,7 +181,7 @@ impl StorageFile {
         }
     }
 
-    /// The highest generation that this storage has applied, or knows to have been asked for.
+    /// The highest generation that this storage has applied, or has seen requested.
     pub(super) fn highest_known(&self) -> Result<Generation> {
         let own = LocalLedger::new(self.database().clone()).highest()?;
         let applied = self.applied();

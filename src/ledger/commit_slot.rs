@@ -1,10 +1,9 @@
-//! The one bit of a redb file that nothing checks: which of its two commit slots counts.
+//! Guards the one bit of a redb file that has no checksum: the flag that says which of its two commit slots is current.
 //!
-//! Everything else that redb trusts carries a checksum. After a two-phase commit it follows this bit alone, so one
-//! flipped bit would quietly bring back the commit before the last, and with it lose an acknowledged request. Where
-//! both slots are whole and the other one is newer, the mark of the two-phase commit is therefore hidden from redb:
-//! it then takes the newest commit whose checksums hold. After a crash between the two phases that is the commit
-//! which was being made, of which nobody knows yet whether it happened.
+//! After a two-phase commit redb trusts this bit alone. One flipped bit would silently bring back the commit before the
+//! last, and lose a request that was reported as recorded. So if both slots are valid and the other one is newer, we hide
+//! the two-phase flag from redb, which then takes the newest commit whose checksums are right. After a crash between the
+//! two phases that is the commit which was in progress. Its caller got no answer, so either outcome is correct.
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
@@ -15,11 +14,11 @@ const FLAGS: usize = 9;
 const SECOND_IS_PRIMARY: u8 = 1;
 const TWO_PHASE_COMMIT: u8 = 4;
 const SLOTS: [usize; 2] = [64, 192];
-/// Within a slot.
+/// The positions of two fields within a commit slot.
 const TRANSACTION_ID: std::ops::Range<usize> = 104..112;
 const CHECKSUM: std::ops::Range<usize> = 112..128;
 
-/// Makes redb choose the newest commit where the flags name an older one.
+/// Edits a copy of the header so that redb chooses the newest commit, if the flags point to an older one.
 pub(super) fn follow_newest(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS] & SECOND_IS_PRIMARY);
     let named = slot(header, primary);

@@ -1,4 +1,4 @@
-//! The file `ledger.redb`: opened once a store, shared by the ledger and the storage's own markers.
+//! The file `ledger.redb`. A store opens it once, for both its local ledger and its own markers.
 
 use std::fmt;
 use std::fs::File;
@@ -21,12 +21,12 @@ type Check = fn(&ReadTransaction, Uuid) -> Result<()>;
 
 /// An open ledger file.
 ///
-/// INVARIANT: it is one file for as long as the process lives. What is recorded in a file that has lost its name is lost
-/// at the next start, and another file of that name may be an older one; so nothing is answered as recorded unless the
-/// name still leads to the file that was opened first.
+/// INVARIANT: the process uses the same inode for as long as it lives. A write to a file that has lost its name is lost at
+/// the next start, and another file of that name may be an older copy. So a write is reported as successful only if the
+/// path still leads to the file that was opened first.
 ///
-/// After an error of the disk redb refuses everything until the file is opened anew; that happens by itself at the
-/// next use, so a disk that has space again, or a passing error, needs no restart.
+/// After a disk error redb refuses everything until the file is reopened. The next use reopens it automatically, so a full
+/// disk or a transient error needs no restart.
 pub struct Database {
     path: PathBuf,
     storage: Uuid,
@@ -35,7 +35,7 @@ pub struct Database {
     first_check: Check,
     /// Device and inode of the file that was opened first.
     file: OnceLock<(u64, u64)>,
-    /// Absent after an error, until the next use.
+    /// The redb handle. It is `None` from an error until the next use reopens the file.
     open: RwLock<Option<redb::Database>>,
     #[cfg(test)]
     pub(super) faults: Arc<super::tests::Faults>,
@@ -50,11 +50,11 @@ impl fmt::Debug for Database {
     }
 }
 
-/// What a transaction that writes has come to.
+/// The result of the work in a write transaction, which decides whether the transaction is committed.
 pub(super) enum Outcome<T> {
-    /// Something to commit.
+    /// The work has changed something, so the transaction is committed.
     Changed(T),
-    /// All of it was so before.
+    /// The work has changed nothing, so the transaction is aborted.
     Unchanged(T),
 }
 
@@ -75,12 +75,12 @@ impl Database {
         Ok(database.close()?)
     }
 
-    /// Opens the ledger of `storage`. `source` opens the existing file for reading and writing, now and after every
-    /// error of the disk; `path` is what messages call it.
+    /// Opens the ledger of `storage`. `source` opens the existing file for reading and writing, now and after every disk
+    /// error. `path` is only for messages.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] where the file is not, or not wholly, the ledger of this storage; [`Kind::Locked`] where it
-    /// is open already; what `source` and the disk say.
+    /// [`Kind::Corrupt`] if the file is damaged or is not this storage's ledger; [`Kind::Locked`] if it is open already;
+    /// the errors of `source` and of the disk.
     pub fn open(
         path: &Path,
         storage: Uuid,
@@ -124,13 +124,12 @@ impl Database {
         self.storage
     }
 
-    /// The device and inode of the open file.
     pub(super) fn device_and_inode(&self) -> Option<(u64, u64)> {
         self.file.get().copied()
     }
 
-    /// Runs `work` over the state of this moment. Once more where it was cut off by an error that another transaction met: who
-    /// only asks must not be told of that one, nor in place of its reason.
+    /// Runs `work` in a read transaction. If another transaction's I/O error makes it fail, it runs once more, so that the
+    /// caller gets either a result or an error of its own.
     pub(super) fn read<T>(&self, work: impl Fn(&ReadTransaction) -> Result<T>) -> Result<T> {
         let run = || self.with(|database| database.begin_read().map_err(Into::into), |tx| work(&tx));
         match run() {
@@ -139,8 +138,8 @@ impl Database {
         }
     }
 
-    /// Runs `work` and commits what it changed, durably, in two phases; nothing of it where it fails. An error of
-    /// the commit itself leaves open whether it happened.
+    /// Runs `work` in a write transaction, and commits its changes durably, in two phases. If `work` fails, nothing is
+    /// committed. If the commit itself fails, the changes may or may not be on the disk.
     pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<Outcome<T>>) -> Result<T> {
         self.require_in_place()?;
         let value = self.with(begin, |tx| match work(&tx)? {
@@ -153,13 +152,13 @@ impl Database {
                 Ok(value)
             }
         })?;
-        // Again: it may have lost its name meanwhile, and an answer is a promise.
+        // Check again: the file may have been unlinked meanwhile, and success promises that the next start sees the change.
         self.require_in_place()?;
         Ok(value)
     }
 
-    /// Whether the name leads to the file that was opened first. An open file that it does not lead to stays open: it may
-    /// be all that is left of what was recorded.
+    /// Fails unless the path still leads to the file that was opened first. That file stays open even then, because it may
+    /// be the only copy of the recorded requests.
     fn require_in_place(&self) -> Result<()> {
         let opened = self.file.get().copied();
         match (self.source)().and_then(|file| identity_of(&file)) {
@@ -179,8 +178,8 @@ impl Database {
         ))
     }
 
-    /// Begins a transaction and runs `work` in it. Where it cannot begin for an error that another one met before, it
-    /// begins in the file that is opened anew.
+    /// Begins a transaction and runs `work` in it. If the transaction cannot begin because of an earlier I/O error, the
+    /// file is reopened and the transaction is begun once more.
     fn with<X, T>(
         &self,
         begin: impl Fn(&redb::Database) -> Result<X>,
@@ -258,7 +257,7 @@ impl Database {
     }
 
     fn discard(&self) {
-        // Closed under the lock: whoever opens the file again would find it in use.
+        // Close the file under the lock. Otherwise a thread that reopens it could find it still locked.
         let mut slot = self.open.write();
         let closed = caught(|| {
             drop(slot.take());

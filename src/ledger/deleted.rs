@@ -1,4 +1,4 @@
-//! What each removal has deleted here, kept by the storage for as long as requests are.
+//! The number of records that each removal has deleted in this store, kept for as many removals as the ledger keeps.
 
 use redb::TableError;
 
@@ -8,8 +8,8 @@ use crate::error::Result;
 use crate::scope::{Generation, Scope};
 
 impl StorageFile {
-    /// The records that the removal has deleted which applied a request: its own, or a later one that included it. `None`
-    /// where that is not known any more.
+    /// The number of records deleted by the removal that applied this request, which may be a later removal that included
+    /// it. `None` if the number is no longer kept.
     pub fn deleted_records(&self, scope: &Scope, generation: Generation) -> Result<Option<u64>> {
         self.database().read(|tx| {
             let table = match tx.open_table(DELETED) {

@@ -19,8 +19,8 @@ use crate::key::Tenant;
 use crate::scope::{Generation, Mode, Scope};
 
 impl StorageFile {
-    /// Notes what a ledger asks for, and takes over its baseline. Adds to `standing` the removals that this disk lacks
-    /// although the ledger has dropped them. Returns whether the baseline was new.
+    /// Records the pending requests of `standing` on the disk, and adopts the ledger's baseline. Adds to `standing` the
+    /// removals that this disk has not applied although the ledger has dropped them. Returns whether the baseline was new.
     pub(crate) fn follow(
         &self,
         ledger: &dyn Ledger,
@@ -31,7 +31,7 @@ impl StorageFile {
         let is_new = *followed != standing.baseline_mark;
         if is_new {
             let baseline = ledger.baseline()?;
-            // This comes before anything else is noted, which would hide how old the disk is.
+            // This comes first, because recording newer requests would hide how outdated the disk is.
             self.note_missed(&baseline, standing.joined_after, tenants)?;
             self.raise_baseline(&baseline)?;
             standing.baseline = standing.baseline.max(baseline.generation);
@@ -56,7 +56,7 @@ impl StorageFile {
         }
     }
 
-    /// Notes a removal for each tenant whose baseline is newer than all that this disk knows.
+    /// Records a missed removal for each tenant whose baseline is above every generation that this disk knows.
     fn note_missed(
         &self,
         baseline: &Baseline,
@@ -85,7 +85,7 @@ impl StorageFile {
         LocalLedger::new(self.database().clone()).raise(baseline.generation)
     }
 
-    /// Makes the removals pending that this disk has noted and not applied, and that the ledger has dropped.
+    /// Adds to `standing.pending` the removals that this disk has recorded but not applied, and the ledger has dropped.
     pub(crate) fn add_missed(&self, standing: &mut StorageProgress) {
         for (scope, (generation, mark)) in self.asked().iter() {
             let is_pending = |pending: &Pending| pending.scope == *scope && pending.generation >= *generation;
@@ -104,8 +104,8 @@ impl StorageFile {
         standing.pending.sort_by_key(|pending| pending.generation);
     }
 
-    /// Drops the applied requests that were missed, or noted up to a generation. An older release would look for them
-    /// in the ledger.
+    /// Deletes the applied requests from the table `ASKED` that were missed, or whose generation is at most `last`. An
+    /// older release would look for them in the ledger, which no longer has them.
     fn drop_applied_requests(&self, last: Generation) -> Result<()> {
         let mut asked = self.asked().clone();
         asked.retain(|scope, (generation, mark)| {
@@ -140,7 +140,7 @@ impl StorageFile {
         Ok(deleted)
     }
 
-    /// Raises the baseline of a storage without a fleet to the tenants that are `dropped`. All others keep theirs.
+    /// Raises a local ledger's baseline to the last removal of the `dropped` tenants. Other tenants keep their baseline.
     pub(crate) fn raise_baseline_to(
         &self,
         dropped: &[(Tenant, Generation)],
@@ -161,7 +161,7 @@ impl StorageFile {
         })
     }
 
-    /// Drops the rows of these tenants where the baseline has reached them. The store must durably lack the tenants.
+    /// Drops the rows of those `tenants` whose baseline has reached their last removal. Their deletion must be durable.
     pub(crate) fn drop_tenants(&self, tenants: &[&Tenant]) -> Result<()> {
         let baseline = self.baseline();
         let dropped = self.database().write(|tx| {
@@ -192,7 +192,7 @@ impl StorageFile {
             step!("ledger.drop");
             Ok(Outcome::Changed(dropped))
         })?;
-        // A noted request without its marker would count as missed.
+        // Forget the requests before the markers, since a recorded request without its marker would count as missed.
         for &tenant in &dropped {
             self.asked().remove(&Scope::Tenant(tenant.clone()));
         }

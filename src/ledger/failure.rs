@@ -1,19 +1,19 @@
-//! redb's errors as this crate's.
+//! Converts redb's errors and panics into this crate's errors.
 
 use std::any::Any;
 use std::io;
 
 use crate::error::{Error, Kind, Result};
 
-/// A ledger that does not hold what it must.
+/// The error for a ledger whose content is invalid.
 pub(super) fn corrupt(what: impl Into<String>) -> Error {
     Error::new(Kind::Corrupt, what.into())
 }
 
-/// What everybody else is told once a transaction has met an error.
+/// The message that all other transactions fail with after one has had an I/O error.
 const CUT_OFF: &str = "the ledger's file had an I/O error a moment ago, and is reopened at its next use";
 
-/// Whether an error is that of another transaction.
+/// Whether a transaction has failed only because another transaction had an I/O error.
 pub(super) fn is_of_another(e: &Error) -> bool {
     e.to_string().contains(CUT_OFF)
 }
@@ -27,7 +27,7 @@ fn of(error: redb::Error) -> Error {
         redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch => {
             Error::new(Kind::Locked, "the ledger's file is in use by another process")
         }
-        // Also ends that came too early and magic numbers that are none: errors of io without an errno.
+        // This includes I/O errors without an errno, which redb uses for a truncated file and a wrong magic number.
         other => corrupt(other.to_string()),
     }
 }
@@ -44,7 +44,7 @@ macro_rules! from_redb {
 
 from_redb!(StorageError, TableError, TransactionError, CommitError, DatabaseError, SetDurabilityError);
 
-/// Runs `work`; where redb panics on what it reads, that is damage like any other.
+/// Runs `work`, and turns a panic into [`Kind::Corrupt`], because redb panics on some damaged files.
 pub(super) fn caught<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     crate::sync::catch_panic(work).unwrap_or_else(|panic| Err(corrupt(said(&*panic))))
 }

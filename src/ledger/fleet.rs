@@ -1,4 +1,4 @@
-//! How a storage stands with a ledger, and what a ledger that several share knows of each. Plain values.
+//! The types that describe a storage's progress in a ledger, and the members of a fleet.
 
 use std::collections::BTreeMap;
 
@@ -9,48 +9,48 @@ use super::markers::Applied;
 use super::request::Pending;
 use crate::scope::{Generation, Scope};
 
-/// How one storage stands.
+/// What a storage has acknowledged and what it has yet to apply, as the ledger saw it at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StorageProgress {
-    /// The highest generation given.
+    /// The highest generation that the ledger has assigned.
     pub highest: Generation,
-    /// What it has acknowledged.
+    /// The storage's watermarks: the highest generation that it has acknowledged for each scope.
     pub acked: Applied,
-    /// What it has not, in order of generation, one entry a scope.
+    /// The removals that the storage has not acknowledged, one per scope, in order of generation.
     pub pending: Vec<Pending>,
-    /// What tells these requests from others that have the same generations in another past of the ledger.
+    /// The random ID (mark) of each scope's latest request. A restored ledger may reuse a generation, but never a mark.
     pub marks: BTreeMap<Generation, Uuid>,
-    /// The highest generation when it joined its fleet.
+    /// The ledger's highest generation when the storage joined its fleet.
     pub joined_after: Generation,
     /// The generation of its fleet's baseline. Floors and acknowledgements up to it may be gone.
     pub baseline: Generation,
-    /// Changes with the fleet's baseline. `None` until the fleet has one.
+    /// A random ID that changes whenever the fleet's baseline does. `None` until the fleet has a baseline.
     pub baseline_mark: Option<Uuid>,
 }
 
-/// How many storages take part.
+/// The number of storages in a fleet, without the retired ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Census {
-    /// Those whose daemon runs.
+    /// The storages whose daemon is running.
     pub present: usize,
-    /// All others.
+    /// The storages whose daemon has stopped or lost contact.
     pub absent: usize,
 }
 
-/// A storage as people see it.
+/// A storage's entry in the status of its fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageStatus {
-    /// Its identity.
+    /// The storage's identity.
     pub storage: Uuid,
-    /// The host that it was registered from.
+    /// The host from which the storage last registered.
     pub host: String,
-    /// Whether its daemon is there.
+    /// Whether the storage is running, absent or retired.
     pub presence: Presence,
-    /// When it was registered last: milliseconds since 1970.
+    /// When the storage last registered, in milliseconds since 1970.
     pub registered_ms: u64,
-    /// When its daemon was last known to be there.
+    /// When its daemon was last known to be running, in milliseconds since 1970.
     pub last_contact_ms: u64,
-    /// What it has acknowledged.
+    /// The highest generation that the storage has acknowledged for each scope.
     pub acked: Applied,
 }
 
@@ -58,7 +58,7 @@ pub struct StorageStatus {
 #[derive(Debug)]
 pub(crate) struct RosterEntry {
     pub(crate) status: StorageStatus,
-    /// If the storage is absent: the one that its host now runs in its place.
+    /// If this storage is absent, the storage that its host now runs in its place.
     pub(crate) replaced_by: Option<Uuid>,
 }
 
@@ -83,19 +83,19 @@ impl Leftovers {
     }
 }
 
-/// Whether anything can be expected of a storage.
+/// Whether a storage of a fleet is running, absent or retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// Its daemon runs.
+    /// The storage's daemon is running.
     Present,
-    /// It does not, or cannot be heard. What waits for it goes on waiting.
+    /// The daemon has stopped or cannot reach etcd. Requests keep waiting for the storage.
     Absent,
-    /// It was forgotten: nothing waits for it.
+    /// An operator has retired the storage with `fencefs forget`. No request waits for it.
     Retired,
 }
 
 impl Presence {
-    /// As listings spell it.
+    /// The word that listings print.
     pub fn as_str(self) -> &'static str {
         match self {
             Presence::Present => "present",

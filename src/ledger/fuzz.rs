@@ -1,9 +1,9 @@
-//! (tests, feature `fuzzing`) What a ledger's file and a coordinator answer.
+//! Fuzz targets for the parsers of the ledger's rows and of etcd's responses.
 
 use super::row;
 use super::rules::Member;
 
-/// The values of a ledger's file.
+/// Parses `bytes` as each kind of JSON row in a ledger's file.
 pub fn row(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(request) = row::to_request(7, text) {
@@ -13,7 +13,7 @@ pub fn row(bytes: &[u8]) {
     drop(row::from_text::<Member>(text));
 }
 
-/// The body of an answer of etcd's.
+/// Parses `bytes` as the body of a response from etcd.
 pub fn etcd(bytes: &[u8]) {
     super::etcd::fuzz(bytes);
 }

@@ -1,10 +1,10 @@
-//! What a coordinator asked of a storage, kept by the storage: durable before any of it is begun.
+//! A storage's own record of the last request that its fleet made for each scope. It is durable before the removal begins.
 //!
-//! A coordinator can be restored from a backup, and then gives generations again that it gave before. A marker of the
-//! first time would cover a request of the second, and a removal be acknowledged that never was. So a storage knows of
-//! each scope which request it was asked for last, by more than its number; and a ledger is only believed that has either
-//! this storage's own acknowledgement of that request, or the request itself. A fleet's baseline passes a generation
-//! only after this storage has acknowledged a request of at least that generation, so it counts as such an acknowledgement.
+//! An etcd that is restored from a backup assigns generations a second time. The marker of the lost request would then
+//! cover the new one, and the storage would acknowledge a removal that it never carried out. So the storage records each
+//! request's random ID (its *mark*) with the generation. It trusts a ledger only if that has the very request, or this
+//! storage's acknowledgement of it. A fleet's baseline passes a generation only after this storage has acknowledged a
+//! request of at least that generation, so the baseline counts as such an acknowledgement.
 
 use redb::WriteTransaction;
 use uuid::Uuid;
@@ -21,13 +21,13 @@ use crate::scope::{Generation, Scope};
 /// The mark of a removal that this disk has missed, and that the ledger had dropped when the disk noted it.
 pub(super) const MISSED: Uuid = Uuid::nil();
 
-/// An operator has vouched for the ledger as it is. Missed removals stay, because no ledger asks for them.
+/// Forgets the recorded requests after a `fencefs bump`. Missed removals stay, because no ledger asks for them again.
 pub(super) fn forget(tx: &WriteTransaction) -> Result<()> {
     Ok(tx.open_table(ASKED)?.retain(|_, (_, mark)| mark == MISSED.as_u128())?)
 }
 
 impl StorageFile {
-    /// Notes what a coordinator asks for, before any of it is begun. Of the storage's own ledger there is nothing to note.
+    /// Durably records the pending requests of a fleet, before their removals begin. Does nothing with a local ledger.
     pub fn note_asked(&self, standing: &StorageProgress) -> Result<()> {
         let mut now = LastRequests::new();
         for pending in &standing.pending {
@@ -59,17 +59,17 @@ impl StorageFile {
         Ok(())
     }
 
-    /// What a coordinator asked for last, of each scope; `None` of a storage that keeps its requests itself.
+    /// The generation of the last recorded request of the fleet for each scope. `None` if the storage's ledger is local.
     pub fn asked_elsewhere(&self) -> Result<Option<Vec<(Scope, Generation)>>> {
         let asked =
             self.asked().iter().map(|(scope, (generation, _))| (scope.clone(), *generation)).collect();
         Ok(self.is_bound()?.then_some(asked))
     }
 
-    /// Refuses a ledger that does not have what this storage was asked for.
+    /// Fails if the ledger has lost a request that this storage has recorded.
     ///
     /// # Errors
-    /// [`Kind::Stale`] for one that went backwards; what asking it says.
+    /// [`Kind::Stale`] if the ledger went backwards; the errors of reading the ledger.
     pub fn require_no_loss(&self, ledger: &dyn Ledger, standing: &StorageProgress) -> Result<()> {
         let asked = self.asked().clone();
         for (scope, (generation, mark)) in asked {
@@ -96,7 +96,7 @@ impl StorageFile {
     }
 }
 
-/// A ledger that lost what this storage has seen of it.
+/// The error for a ledger that has lost something which this storage has seen in it.
 pub(super) fn went_backwards(ledger: &dyn Ledger, what: &str) -> Error {
     Error::new(
         Kind::Stale,

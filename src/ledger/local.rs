@@ -1,4 +1,4 @@
-//! The ledger of a store that has no coordinator beside it.
+//! The ledger of a store that is not part of a fleet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ pub struct LocalLedger {
     kept: HistoryLimits,
 }
 
-/// How much history stays.
+/// How many finished requests a ledger remembers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HistoryLimits {
-    /// Complete requests.
+    /// The number of complete requests that are kept in full.
     pub(super) requests: u64,
-    /// Older ones whose id still answers.
+    /// The number of older requests that can still be found by their id, in a reduced form.
     pub(super) ids: u64,
 }
 
@@ -39,7 +39,7 @@ pub(super) const KEPT_HISTORY: HistoryLimits =
     HistoryLimits { requests: limits::KEPT_REQUESTS, ids: limits::KEPT_REQUEST_IDS };
 
 impl LocalLedger {
-    /// The ledger in this file.
+    /// Uses the tables of `database` as a ledger.
     pub fn new(database: Arc<Database>) -> LocalLedger {
         LocalLedger { database, kept: KEPT_HISTORY }
     }
@@ -71,7 +71,7 @@ impl Ledger for LocalLedger {
             let mut storages = tx.open_table(tables::STORAGES)?;
             let before = tables::member(&storages, storage)?;
             if before.is_none() {
-                // It holds nothing that is older than it: as if it had acknowledged all there was.
+                // A new storage has no values that earlier requests remove, so it counts as having acknowledged them.
                 let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
                 let key = (storage.as_u128(), tables::GLOBAL);
                 tx.open_table(tables::WATERMARKS)?.insert(key, highest.0)?;
@@ -139,7 +139,7 @@ impl Ledger for LocalLedger {
                 return Ok(Outcome::Unchanged(()));
             }
             watermarks.insert((storage.as_u128(), tables::scope_key(scope)), generation.0)?;
-            // What the mark of before covers was acknowledged then.
+            // The requests up to the previous watermark were acknowledged earlier, so only the later ones need an update.
             let after = marks.of(scope).max(marks.global);
             for mut request in requests.waiting_between(after, generation)? {
                 if scope.includes(&request.scope) && request.waits_for(storage) {
@@ -245,7 +245,7 @@ impl Ledger for LocalLedger {
     }
 }
 
-/// The two tables of requests that are kept whole. A request is in the one that its state says.
+/// The two tables of requests that are kept in full. A request moves to `complete` when its state becomes complete.
 struct RequestTables<'tx> {
     waiting: Table<'tx, u64, &'static str>,
     complete: Table<'tx, u64, &'static str>,
@@ -278,7 +278,7 @@ impl<'tx> RequestTables<'tx> {
         Ok(())
     }
 
-    /// The requests above one generation, up to another, that are not complete.
+    /// The incomplete requests whose generation is greater than `above` and at most `last`.
     fn waiting_between(&self, above: Generation, last: Generation) -> Result<Vec<Request>> {
         tables::requests_in(self.waiting.range(above.0.saturating_add(1)..=last.0)?).collect()
     }
@@ -288,7 +288,7 @@ fn get(table: &impl ReadableTable<u64, &'static str>, generation: Generation) ->
     table.get(generation.0)?.map(|text| row::to_request(generation.0, text.value())).transpose()
 }
 
-/// The request that was made with an id: whole, or what is left of it.
+/// Finds the request that was submitted with `id`, in full or in its reduced form.
 fn by_id<T: ReadableTable<u64, &'static str>>(
     ids: &impl ReadableTable<&'static str, u64>,
     tables: [Result<T, redb::TableError>; 3],
@@ -338,7 +338,7 @@ fn targets(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
     Ok(targets)
 }
 
-/// The watermarks that decide over one scope: its own and the global one.
+/// The two watermarks of a storage that can cover a request of `scope`: that scope's own and the global one.
 fn marks_for(
     watermarks: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,
@@ -373,7 +373,7 @@ fn drop_oldest(tx: &WriteTransaction, kept: HistoryLimits) -> Result<()> {
     Ok(())
 }
 
-/// Takes the oldest request of a table that holds more than it should.
+/// Removes and returns the oldest request of a table, if the table has more than `most`.
 fn pop_beyond(table: &mut Table<u64, &'static str>, most: u64) -> Result<Option<Request>> {
     if table.len()? <= most {
         return Ok(None);

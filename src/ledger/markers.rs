@@ -1,11 +1,11 @@
-//! What a storage has applied: the markers.
+//! The highest generation of each scope, as used for a storage's markers and for its watermarks.
 
 use std::collections::BTreeMap;
 
 use crate::key::{Epoch, Tenant};
 use crate::scope::{Generation, Scope};
 
-/// The highest generation applied, globally and per tenant. Plain values; [`super::StorageFile`] keeps them on disk.
+/// The highest generation applied, globally and per tenant. [`super::StorageFile`] keeps a storage's markers on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Highest global generation.
@@ -28,8 +28,8 @@ impl Applied {
         }
     }
 
-    /// Whether a request has been applied. A global request is covered by a global marker alone; one of a tenant
-    /// also by a later global one.
+    /// Whether a request has been applied. Only the global marker covers a global request. A tenant's request is covered by
+    /// the tenant's marker or by the global one.
     pub fn covers(&self, scope: &Scope, generation: Generation) -> bool {
         generation <= self.of(scope).max(self.global)
     }
@@ -44,7 +44,7 @@ impl Applied {
         scopes
     }
 
-    /// Notes an applied request. Never goes back.
+    /// Raises the marker of `scope` to `generation`. A marker never falls.
     pub fn advance(&mut self, scope: &Scope, generation: Generation) {
         let marker = match scope {
             Scope::Global => &mut self.global,

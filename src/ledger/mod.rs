@@ -1,11 +1,27 @@
-//! The removal protocol: what was asked for, who must do it, who has done it. It knows neither the store nor the mount.
+//! The ledger: the durable record of removal requests, and of the *storages* (stores, known by a UUID) that have applied
+//! them. A single store keeps it in its own file ([`LocalLedger`]), and a fleet shares one in etcd ([`EtcdLedger`]).
 //!
-//! A *request* has an immutable scope and a *generation*, the next number of one sequence. *Targets* are the storage
-//! identities that are registered when it is made; it is complete when each has acknowledged it or was retired. Per
-//! scope the ledger keeps the *floor* (highest generation requested), per storage and scope the *watermark* (highest
-//! acknowledged); a storage's pending requests are the floors that its watermarks do not dominate. Records are history
-//! on top of these numbers, so dropping old ones can never lose a removal. The numbers of a deleted tenant go too,
-//! and the *baseline* stands for them.
+//! A *request* has a fixed *scope* (one tenant, or all) and a *generation*, the next number of one sequence. Its *targets*
+//! are the storages that are registered when it is made. It is *complete* once each has acknowledged it or was retired. The
+//! ledger keeps each scope's *floor* (the highest generation requested), and each storage's *watermark* for the scope (the
+//! highest acknowledged). A floor above both that watermark and the storage's global one is *pending*. So a poll changes
+//! nothing, and dropping old requests loses no removal. A deleted tenant's numbers give way to the [`Baseline`].
+//!
+//! A removal takes these steps. The daemon's *agent* (`control/agent.rs`) drives steps 2 to 6 on each target.
+//!
+//! 1. [`Ledger::submit`] records the request durably, before the caller gets an answer.
+//! 2. The store closes the scope's *fences*, which hide its keys and make its writers wait.
+//! 3. The store deletes the old values (a logical removal only moves them to the trash), and syncs its disk.
+//! 4. [`StorageFile::mark`] writes the *marker*, a durable note in the store's own file that it has applied the request.
+//! 5. [`Ledger::ack`] raises the storage's watermark. This also acknowledges the earlier requests within the scope.
+//! 6. The store opens the fences. The tenants are empty, and their new *epoch* is the request's generation.
+//!
+//! After a crash, a start closes the fences of all pending removals before it mounts. If there is no marker yet, step 3 is
+//! repeated, which is safe because the scope has taken no new value. After a crash between the marker and the
+//! acknowledgement, the request is still pending, but the marker covers it: the agent deletes nothing, and does only steps
+//! 5 and 6. After the acknowledgement nothing is pending, so the scope starts open. A failed step is retried with the
+//! fences closed. `last_requests.rs` guards against a ledger restored from a backup, and a [`Token`] against a copied
+//! store.
 
 mod backend;
 mod baseline;
@@ -56,50 +72,48 @@ pub use trouble::{Lasting, Trouble};
 use crate::error::Result;
 use crate::scope::{Generation, Mode, Scope};
 
-/// Proof that a storage is the one that was here last, and no copy or older state of it: it changes at each start.
+/// A random value that changes at each registration. It proves that a storage is not a copy or an older state of itself.
 pub type Token = Uuid;
 
-/// The transactions of the protocol. Each is durable when it returns, or has not happened; an error may also mean
-/// that it happened and the answer was lost, so each may be repeated.
+/// The transactions of the removal protocol. Each is atomic, and durable once it returns `Ok`. After an error it may still
+/// have taken effect, since a reply can be lost, so each may be repeated.
 pub trait Ledger: Send + Sync + Debug {
-    /// What the status calls this coordinator.
+    /// The ledger's name in the status and in messages: `local`, or the URL of etcd.
     fn coordinator(&self) -> String;
 
-    /// Which ledger it is; `None` of a storage's own.
+    /// The UUID of a fleet's ledger, or `None` for a local ledger.
     fn identity(&self) -> Result<Option<Uuid>> {
         Ok(None)
     }
 
-    /// The generation up to which an operator has vouched for a ledger that went backwards; 0 where none did.
+    /// The generation that `fencefs bump` last moved the ledger to, after a restore from a backup. 0 if it never did.
     fn bumped(&self) -> Result<Generation> {
         Ok(Generation(0))
     }
 
-    /// Gives no generation any more that is not above `least`: for a storage that brings a past along.
+    /// Makes all future generations greater than `least`. A joining storage calls it so that its markers cover none.
     fn raise(&self, least: Generation) -> Result<()>;
 
-    /// Announces a storage identity. A new one is made a target of what is requested from now on; a known one must
-    /// present the token of its last registration among `known` (of which there are two when the last answer was
-    /// lost), and has `next` from now on.
+    /// Registers a storage, which becomes a target of all later requests, and gives it the token `next`. A storage that has
+    /// registered before must present its last token among `known`, which has several if replies were lost.
     ///
     /// # Errors
-    /// [`crate::Kind::Stale`] for a retired identity, or one whose token is another's: a copy, or an older state, of the
-    /// storage.
+    /// [`crate::Kind::Stale`] if the storage is retired, or lacks the token because it is a copy or an older state.
     fn register(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()>;
 
-    /// Makes a request, or finds the one that was made with the same `id`. Durable before it returns.
+    /// Records a new request durably, or returns the one that was submitted with the same `id`.
     ///
     /// # Errors
-    /// [`crate::Kind::Invalid`] where `id` was used for another scope or mode.
+    /// [`crate::Kind::Invalid`] if `id` was used for another scope or mode.
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted>;
 
-    /// How a storage stands, all of one moment. Changes nothing.
+    /// Reads a consistent snapshot of a storage's watermarks and pending removals. Changes neither.
     ///
     /// # Errors
     /// [`crate::Kind::NotFound`] for an identity that never registered, [`crate::Kind::Stale`] for a retired one.
     fn standing(&self, storage: Uuid) -> Result<StorageProgress>;
 
-    /// What a storage has not acknowledged yet, in order of generation, one entry a scope.
+    /// The removals that a storage has not acknowledged yet, one per scope, in order of generation.
     ///
     /// # Errors
     /// As [`Ledger::standing`].
@@ -107,75 +121,74 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(self.standing(storage)?.pending)
     }
 
-    /// The baseline of a fleet. A storage without one keeps its own.
+    /// The baseline of a fleet. It is empty in a local ledger, whose storage keeps its own baseline.
     fn baseline(&self) -> Result<Baseline> {
         Ok(Baseline::default())
     }
 
-    /// Whether the request of a generation is the very one that had this mark when it was asked for.
+    /// Whether the request of this generation has the random ID `mark`, and so is not another one made after a restore.
     fn is_request(&self, _generation: Generation, _mark: Uuid) -> Result<bool> {
         Ok(true)
     }
 
-    /// A storage has applied a request, and with it every earlier one that its scope includes. Only forward:
-    /// repeating it changes nothing.
+    /// Records that a storage has applied a request, and with it every earlier request within its scope. The storage's
+    /// watermark only rises, so repeating an acknowledgement changes nothing.
     ///
     /// # Errors
-    /// [`crate::Kind::NotFound`] for an identity that never registered or a generation that was never given;
-    /// [`crate::Kind::Stale`] for a retired identity; [`crate::Kind::Invalid`] where the generation is of another scope;
-    /// [`crate::Kind::StaleGeneration`] where the storage acknowledged a higher generation of that scope already.
+    /// [`crate::Kind::NotFound`] for an identity that never registered or a generation that was never assigned;
+    /// [`crate::Kind::Stale`] for a retired identity; [`crate::Kind::Invalid`] if the generation is of another scope;
+    /// [`crate::Kind::StaleGeneration`] if the storage has already acknowledged a higher generation of that scope.
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()>;
 
-    /// An attempt to apply a request failed: kept for people to see until an attempt succeeds. Changes nothing else.
+    /// Records the error of a failed attempt at a request, for people to see. The request stays pending.
     fn note_failure(&self, generation: Generation, error: &str) -> Result<()>;
 
-    /// One request.
+    /// Looks a request up by its generation or its id.
     ///
     /// # Errors
-    /// [`crate::Kind::NotFound`] where there is none.
+    /// [`crate::Kind::NotFound`] if there is no such request, or it is no longer kept.
     fn request(&self, name: &RequestName) -> Result<Request>;
 
     /// Every request that is kept, oldest first.
     fn requests(&self) -> Result<Vec<Request>>;
 
-    /// The requests that are not complete, by what else than their records says so: cheap, however long the history.
+    /// The generation and scope of each incomplete request. The cost does not grow with the ledger's history.
     fn unfinished(&self) -> Result<BTreeMap<Generation, Scope>>;
 
-    /// How often to look for what others have changed, where others can.
+    /// How often to poll for other hosts' changes. `None` if no other host can change this ledger.
     fn poll_every(&self) -> Option<Duration> {
         None
     }
 
-    /// Tells, for a while, when there is something to look at. No more than a wake-up: what it says, or does not, is no
-    /// answer.
+    /// Blocks for a while, and calls `heard` when the requests may have changed. It is only a hint: polls are still needed.
     fn watch(&self, _heard: &dyn Fn()) -> Result<()> {
         Ok(())
     }
 
-    /// Every storage that takes part or did, where several can.
+    /// Every current or retired storage of the fleet. Empty for a local ledger.
     fn storages(&self) -> Result<Vec<StorageStatus>> {
         Ok(Vec::new())
     }
 
-    /// How many of them are there, as last counted, where several can be.
+    /// The numbers of present and absent storages, as last counted. `None` for a local ledger.
     fn census(&self) -> Option<Census> {
         None
     }
 
-    /// Why the last change could not be recorded, where that is not the storage's own file. Asks nobody.
+    /// The ongoing failure to write to the coordinator, if any. It is answered from memory.
     fn unrecorded(&self) -> Option<Trouble> {
         None
     }
 
-    /// What an operator should change though all goes on.
+    /// A warning for the operator about a problem that does not stop the ledger, such as overlapping prefixes in etcd.
     fn advice(&self) -> Option<String> {
         None
     }
 
-    /// The daemon of a storage stops, on purpose. Waits for nobody.
+    /// Tells the fleet that a storage's daemon is stopping cleanly. Skipped if the coordinator is known to be unreachable.
     fn leave(&self, _storage: Uuid) {}
 
-    /// The highest generation given.
+    /// The highest generation that the ledger has assigned.
     fn highest(&self) -> Result<Generation>;
 
     /// Retires a storage identity for good: no request waits for it, and its acknowledgements are refused.
@@ -184,10 +197,10 @@ pub trait Ledger: Send + Sync + Debug {
     /// [`crate::Kind::NotFound`] for an identity that never registered.
     fn forget(&self, storage: Uuid) -> Result<()>;
 
-    /// The same, of one whose daemon is not there.
+    /// Like [`Ledger::forget`], but only if the storage's daemon is not running.
     ///
     /// # Errors
-    /// [`crate::Kind::Busy`] where it is: it would go on serving what later removals are told to have removed.
+    /// [`crate::Kind::Busy`] if the daemon runs, since it would keep serving values that later removals report as removed.
     fn forget_absent(&self, storage: Uuid) -> Result<()> {
         self.forget(storage)
     }

@@ -1,4 +1,4 @@
-//! A view of the ledger's file that keeps redb's writes in memory, so that a look changes no byte of the file.
+//! A view of the ledger's file that keeps redb's writes in memory, so that inspecting the file does not change it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,7 +21,7 @@ pub(super) struct Overlay {
 #[derive(Debug)]
 struct Changes {
     length: u64,
-    /// The file's bytes from this offset on read as zeros, since the view has been that short.
+    /// The file's bytes from this offset on read as zeros, because the view was once truncated to this length.
     file_end: u64,
     /// The blocks that were written, by their number.
     blocks: BTreeMap<u64, Vec<u8>>,
@@ -49,7 +49,7 @@ impl Changes {
         }))
     }
 
-    /// Reads what the file has at `offset`, whatever was written there.
+    /// Reads the underlying file at `offset`, ignoring the blocks that were written to the overlay.
     fn read_file(&self, file: &File, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let present = self.file_end.saturating_sub(offset).min(out.len() as u64);
         let (data, zeros) = out.split_at_mut(present as usize);

@@ -1,12 +1,12 @@
-//! A request and what becomes of it. Plain values.
+//! The types that describe a removal request and its state.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::scope::{Generation, Mode, Scope};
 
-/// What has become of a request. `Removing` and `Applied` are what the storage at hand knows of itself; a ledger
-/// keeps the others. Programs get a state's number from the ioctls, so the numbers never change.
+/// The state of a removal request. Only the local daemon knows `Removing` and `Applied`; a ledger stores the others.
+/// Programs get a state's number from the ioctls, so the numbers never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RequestState {
@@ -14,7 +14,7 @@ pub enum RequestState {
     Pending = 0,
     /// An attempt is under way.
     Removing = 1,
-    /// Done here; not acknowledged yet, or not by every target.
+    /// This storage has applied the request, but it or another target has yet to acknowledge it.
     Applied = 2,
     /// Acknowledged by every target that was not retired.
     Complete = 3,
@@ -23,7 +23,7 @@ pub enum RequestState {
 }
 
 impl RequestState {
-    /// As listings and metrics spell it.
+    /// The word that listings and metrics print.
     pub fn as_str(self) -> &'static str {
         match self {
             RequestState::Pending => "pending",
@@ -38,35 +38,35 @@ impl RequestState {
 /// A removal request. Its scope, mode and generation never change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// Its number.
+    /// The request's number in the ledger's sequence.
     pub generation: Generation,
-    /// What goes.
+    /// The tenant to clear, or all tenants.
     pub scope: Scope,
-    /// How.
+    /// Whether the files must be deleted before the request is acknowledged (physical), or only hidden (logical).
     pub mode: Mode,
-    /// The name that its caller gave it.
+    /// The id that the caller gave, so that a repeated submission finds this request.
     pub id: Option<String>,
     /// The storages that must apply it.
     pub targets: Vec<Uuid>,
-    /// Those of them that did.
+    /// The targets that have acknowledged the request.
     pub acked: Vec<Uuid>,
-    /// Those of them that never will: retired by an operator.
+    /// The targets that an operator retired before they acknowledged the request.
     pub retired: Vec<Uuid>,
-    /// What has become of it.
+    /// How far the request has got.
     pub state: RequestState,
     /// Why the last attempt failed, until one succeeds.
     pub last_error: Option<String>,
-    /// When that was: milliseconds since 1970.
+    /// When the last attempt failed, in milliseconds since 1970.
     pub failed_ms: Option<u64>,
-    /// Attempts that failed.
+    /// The number of failed attempts.
     pub failed_attempts: u64,
-    /// When it was made: milliseconds since 1970.
+    /// When the request was submitted, in milliseconds since 1970.
     pub submitted_ms: u64,
-    /// When it was complete.
+    /// When the request became complete, in milliseconds since 1970.
     pub completed_ms: Option<u64>,
 }
 
-/// Names a request.
+/// The key by which a request is looked up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestName {
     /// By its generation.
@@ -75,19 +75,19 @@ pub enum RequestName {
     Id(String),
 }
 
-/// What a storage has yet to apply.
+/// A removal that a storage has yet to acknowledge. It stands for all such requests of one scope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
-    /// What goes.
+    /// The tenant to clear, or all tenants.
     pub scope: Scope,
     /// The highest generation requested of this scope.
     pub generation: Generation,
-    /// Physical, if any request of this scope that is not acknowledged is.
+    /// Physical if any of the unacknowledged requests that this removal covers is physical.
     pub mode: Mode,
 }
 
 impl Pending {
-    /// A request alone.
+    /// The removal that carries out just this request.
     pub fn of(request: &Request) -> Pending {
         Pending { scope: request.scope.clone(), generation: request.generation, mode: request.mode }
     }
@@ -96,8 +96,8 @@ impl Pending {
 /// The answer to a submission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Submitted {
-    /// The request.
+    /// The new request, or the earlier one that has the same id.
     pub request: Request,
-    /// Whether it was made just now.
+    /// Whether this submission created the request.
     pub fresh: bool,
 }

@@ -1,4 +1,4 @@
-//! Records as text: JSON with a name for every field.
+//! Encodes the ledger's rows as JSON objects.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use super::request::{Request, RequestState};
 use crate::error::{Error, Result};
 use crate::scope::{Generation, Mode, Scope};
 
-/// A request as it is kept, apart from the number that it is kept under.
+/// The stored form of a request. It lacks the generation, which is the row's key.
 #[derive(Debug, Serialize, Deserialize)]
 struct RequestRow {
     scope: String,
@@ -28,7 +28,6 @@ struct RequestRow {
     completed_ms: Option<u64>,
 }
 
-/// The text of a request.
 pub(super) fn of_request(request: &Request) -> String {
     let request = request.clone();
     to_text(&RequestRow {
@@ -48,7 +47,6 @@ pub(super) fn of_request(request: &Request) -> String {
     })
 }
 
-/// The request of a text.
 pub(super) fn to_request(generation: u64, text: &str) -> Result<Request> {
     let row: RequestRow = from_text(text)?;
     let scope = Scope::from_words(&row.scope, row.tenant.as_deref())
@@ -70,12 +68,10 @@ pub(super) fn to_request(generation: u64, text: &str) -> Result<Request> {
     })
 }
 
-/// Any value of plain fields as text.
 pub(super) fn to_text(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("plain fields have a text")
 }
 
-/// The value of a text.
 pub(super) fn from_text<T: DeserializeOwned>(text: &str) -> Result<T> {
     serde_json::from_str(text)
         .map_err(|e| -> Error { corrupt(format!("a record is not readable ({e}): {text}")) })

@@ -1,4 +1,4 @@
-//! The rules of the protocol, apart from where a ledger keeps its numbers.
+//! The rules of the removal protocol that the local ledger and the ledger in etcd share.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::printable;
 use crate::scope::{Generation, Mode, Scope};
 
-/// What a ledger knows of a storage.
+/// A storage's registration in a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) token: Token,
@@ -19,7 +19,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// The entry of a storage that registers, offering the tokens it knows and its next one.
+    /// Returns a storage's new registration, with the token `next`. Fails if it is retired, or its token is not in `known`.
     pub(super) fn registered(before: Option<Member>, known: &[Token], next: Token) -> Result<Member> {
         match before {
             Some(member) if member.retired => Err(Error::new(
@@ -35,7 +35,7 @@ impl Member {
         }
     }
 
-    /// Refuses what may not take part.
+    /// Returns the registration, or an error if the storage never registered or is retired.
     pub(super) fn live(member: Option<Member>, storage: Uuid) -> Result<Member> {
         let member = Member::known(member, storage)?;
         if member.retired {
@@ -47,7 +47,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Refuses what never registered.
+    /// Returns the registration, or an error if the storage never registered.
     pub(super) fn known(member: Option<Member>, storage: Uuid) -> Result<Member> {
         member.ok_or_else(|| {
             let why = format!(
@@ -58,8 +58,8 @@ impl Member {
     }
 }
 
-/// The highest generations requested of one scope, apart by mode: a logical request must not hide that an earlier
-/// one of the scope has still to free its bytes.
+/// The highest generation requested for one scope, in each mode. The modes are kept apart so that a logical request cannot
+/// hide an earlier physical one, whose files must still be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Floor {
     pub(super) physical: Generation,
@@ -67,7 +67,6 @@ pub(super) struct Floor {
 }
 
 impl Floor {
-    /// Notes a request.
     pub(super) fn raise(&mut self, mode: Mode, generation: Generation) {
         match mode {
             Mode::Physical => self.physical = generation.max(self.physical),
@@ -81,12 +80,12 @@ impl Floor {
     }
 }
 
-/// The floors that a storage's watermarks do not dominate, in order of generation.
+/// A storage's pending removals: the floors that its watermarks (`marks`) do not cover, in order of generation.
 ///
-/// A tenant's floor below a pending global one is left in: applying both in order loses nothing, and the tenant may
-/// succeed where another holds up the global request. Acknowledging a global request acknowledges every earlier one
-/// of every tenant, so it is physical as soon as any physical floor is pending: else a logical global request would
-/// report a tenant's bytes as gone.
+/// A tenant's floor below a pending global one is listed too. Applying both in order is harmless, and the tenant's removal
+/// may succeed while another tenant blocks the global one. Acknowledging a global request acknowledges every earlier
+/// request, so the global removal is physical if any physical floor is pending. Otherwise a logical global request would
+/// report a tenant's files as deleted.
 pub(super) fn pending(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending> {
     let open = |scope: &Scope, generation| !marks.covers(scope, generation);
     let any_physical = floors.iter().any(|(scope, floor)| open(scope, floor.physical));
@@ -103,8 +102,8 @@ pub(super) fn pending(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending
     found
 }
 
-/// Whether an acknowledgement advances a watermark, or is refused. `kept` is the request of that generation, where
-/// its record is kept still: it is only dropped when every storage that could acknowledge it has.
+/// Returns whether an acknowledgement raises a watermark, or an error if it is invalid. `kept` is the request of that
+/// generation, or `None` if it was dropped, which happens only after all its targets have acknowledged it.
 pub(super) fn advances(
     scope: &Scope,
     generation: Generation,
@@ -142,7 +141,7 @@ pub(super) fn no_such_id(id: &str) -> Error {
     Error::new(Kind::NotFound, why)
 }
 
-/// Refuses ids that cannot be kept.
+/// Refuses a request id that is empty or too long, or has an invisible character.
 pub(super) fn check_id(id: Option<&str>) -> Result<()> {
     if id.is_some_and(|id| id.contains(is_unseen)) {
         return Err(invalid(
@@ -158,13 +157,13 @@ pub(super) fn check_id(id: Option<&str>) -> Result<()> {
     }
 }
 
-/// Blanks, control characters, and what is not seen itself but changes how others are shown: two ids that look alike
-/// would be two requests, and a listing could be made to say anything.
+/// Whether `c` is whitespace, a control character or an invisible formatting character. With these, two different ids could
+/// look alike, and an id could forge the output of a listing.
 fn is_unseen(c: char) -> bool {
     c.is_whitespace() || printable::is_hidden(c)
 }
 
-/// The answer to a submission whose id has been used.
+/// Answers a submission whose id belongs to an existing `request`. Fails if the scope or the mode differs.
 pub(super) fn answered(request: Request, scope: &Scope, mode: Mode) -> Result<Submitted> {
     if request.scope != *scope || request.mode != mode {
         return Err(invalid(format!(
@@ -178,7 +177,7 @@ pub(super) fn answered(request: Request, scope: &Scope, mode: Mode) -> Result<Su
 }
 
 impl Request {
-    /// A request of these targets; complete at once where there are none.
+    /// Creates a request. It is complete at once if it has no targets.
     pub(super) fn made(
         generation: Generation,
         scope: Scope,
@@ -206,7 +205,7 @@ impl Request {
         request
     }
 
-    /// A target has applied it.
+    /// Records that the target `storage` has applied this request, which may complete it.
     pub(super) fn acknowledge(&mut self, storage: Uuid, now_ms: u64) {
         if self.waits_for(storage) {
             self.acked.push(storage);
@@ -214,7 +213,7 @@ impl Request {
         }
     }
 
-    /// A target never will.
+    /// Records that the target `storage` was retired and will never apply this request, which may complete it.
     pub(super) fn retire(&mut self, storage: Uuid, now_ms: u64) {
         if self.waits_for(storage) {
             self.retired.push(storage);
@@ -222,25 +221,25 @@ impl Request {
         }
     }
 
-    /// An attempt failed.
+    /// Records a failed attempt to apply this request.
     pub(super) fn fail(&mut self, error: &str, now_ms: u64) {
         self.state = RequestState::Failed;
         (self.last_error, self.failed_ms) = (Some(error.to_owned()), Some(now_ms));
         self.failed_attempts += 1;
     }
 
-    /// What stays of it beside its id: enough to answer a submission that is repeated.
+    /// The request without its lists of storages, which is enough to answer a repeated submission of its id.
     pub(super) fn reduced(self) -> Request {
         Request { targets: Vec::new(), acked: Vec::new(), retired: Vec::new(), ..self }
     }
 
-    /// The targets that have yet to apply it; nobody once it is complete.
+    /// The targets that have yet to acknowledge this request. Empty once the request is complete.
     pub fn awaited(&self) -> Vec<Uuid> {
         let open = self.targets.iter().filter(|_| self.state != RequestState::Complete);
         open.copied().filter(|target| self.waits_for(*target)).collect()
     }
 
-    /// Whether a storage has yet to apply it.
+    /// Whether `storage` is a target that has neither acknowledged this request nor been retired.
     pub(super) fn waits_for(&self, storage: Uuid) -> bool {
         self.targets.contains(&storage) && !self.acked.contains(&storage) && !self.retired.contains(&storage)
     }

@@ -1,4 +1,4 @@
-//! What a storage keeps of itself: identity, token, applied markers.
+//! A storage's own durable state: its identity, its tokens, its markers and its baseline.
 
 use std::sync::Arc;
 
@@ -21,28 +21,28 @@ use crate::scope::{Generation, Scope};
 pub struct StorageFile {
     database: Arc<Database>,
     identity: RwLock<Uuid>,
-    /// What is durable, and nothing else.
+    /// The markers. This copy changes only after the change is durable.
     applied: RwLock<Arc<Applied>>,
-    /// The removals that its fleet had before it joined. They delete nothing here, but count for the epochs.
+    /// The removals that the fleet had before this storage joined. They delete nothing here, but count for the epochs.
     before_joining: RwLock<Applied>,
     baseline: RwLock<Arc<Baseline>>,
-    /// The mark of the fleet's baseline that this process has taken over last. Held while it takes one over.
+    /// The mark (random ID) of the fleet's baseline that this process adopted last. Locked while it adopts one.
     pub(super) followed_baseline: Mutex<Option<Uuid>>,
     tokens: Mutex<Tokens>,
-    /// What is noted durably of what a coordinator asked for.
+    /// The last request of the fleet for each scope: a copy of the table `ASKED`.
     asked: Mutex<LastRequests>,
 }
 
-/// Every token that the ledger may have, oldest first. More than one where answers were lost.
+/// Every token that the ledger may have for this storage, oldest first. There are several if replies were lost.
 #[derive(Debug)]
 struct Tokens {
     known: Vec<Token>,
-    /// Whether the last one was made by this process, which may then offer it again.
+    /// Whether this process made the last token, and may therefore offer it again.
     own: bool,
 }
 
 impl StorageFile {
-    /// Reads what the storage knows of itself.
+    /// Loads the storage's identity, tokens, markers and baseline from its file.
     pub fn open(database: Arc<Database>) -> Result<StorageFile> {
         let (applied, known, asked) = database.read(|tx| {
             let mut known = Vec::new();
@@ -92,12 +92,12 @@ impl StorageFile {
         self.asked.lock()
     }
 
-    /// What has been applied, durably.
+    /// The storage's markers, all of which are durable.
     pub fn applied(&self) -> Arc<Applied> {
         self.applied.read().clone()
     }
 
-    /// The epoch of a tenant.
+    /// The tenant's epoch on this disk: the highest marker that covers the tenant.
     pub fn epoch_of(&self, tenant: &Tenant) -> Epoch {
         self.applied.read().epoch_of(tenant)
     }
@@ -110,9 +110,9 @@ impl StorageFile {
         self.before_joining.read().clone()
     }
 
-    /// The number under which programs know the epoch that is `stored` on this disk. It is the same on all hosts.
+    /// The epoch that programs see for a tenant whose epoch on this disk is `stored`. It is the same on all hosts.
     pub(crate) fn shown_epoch(&self, tenant: &Tenant, stored: Epoch) -> Epoch {
-        // The baseline is read last, because it rises before the other numbers go.
+        // Read the baseline last, because it is raised before the numbers that it replaces are dropped.
         let removed = self.before_joining.read().epoch_of(tenant).max(stored);
         removed.max(self.baseline.read().of(tenant).into())
     }
@@ -121,7 +121,7 @@ impl StorageFile {
         self.baseline.read().clone()
     }
 
-    /// Raises the baseline to another: durable first, then visible. Only one thread of a store does so at a time.
+    /// Merges `other` into the baseline, on the disk first and then in memory. Only one thread may call this at a time.
     pub(crate) fn raise_baseline(&self, other: &Baseline) -> Result<()> {
         let before = self.baseline();
         let raised = before.merged(other);
@@ -139,7 +139,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Takes markers out of memory that are no longer in the file.
+    /// Removes these tenants' markers from memory, after they were deleted from the file.
     pub(super) fn forget_markers(&self, tenants: &[&Tenant]) {
         let mut applied = self.applied.write();
         for tenant in tenants {
@@ -154,12 +154,12 @@ impl StorageFile {
         self.covers(scope, generation) || scope.tenant().is_some_and(is_dropped)
     }
 
-    /// Whether a request has been applied.
+    /// Whether one of the storage's markers covers this request.
     pub fn covers(&self, scope: &Scope, generation: Generation) -> bool {
         self.applied.read().covers(scope, generation)
     }
 
-    /// Notes an applied request, and how many records that has deleted: durable first, then visible. Never goes back.
+    /// Raises the marker of `scope`, on the disk first and then in memory. `deleted` counts the removal's records.
     pub fn mark(&self, scope: &Scope, generation: Generation, deleted: u64) -> Result<()> {
         self.database.write(|tx| {
             let mut applied = tx.open_table(tables::APPLIED)?;
@@ -178,7 +178,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Notes removals as applied, in one transaction. The store must hold nothing that is older than them.
+    /// Writes the markers of several removals in one transaction. The store must hold no value that they would remove.
     pub(crate) fn mark_all(&self, removed: &Applied) -> Result<()> {
         let mut newer = removed.scopes();
         newer.retain(|(scope, generation)| !self.covers(scope, *generation));
@@ -199,10 +199,10 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Tells a ledger of this storage, with a token that it never had before.
+    /// Registers this storage with a ledger, under a new token.
     ///
     /// # Errors
-    /// What [`Ledger::register`] says, and the disk.
+    /// The errors of [`Ledger::register`] and of the disk.
     pub fn register_with(&self, ledger: &dyn Ledger) -> Result<()> {
         let next = self.prepare()?;
         let known = self.known_tokens();
@@ -210,14 +210,14 @@ impl StorageFile {
         self.registered(next)
     }
 
-    /// The tokens of which the ledger has one, if it knows this storage.
+    /// The tokens that this storage has offered. If the ledger knows the storage, it has one of them.
     pub fn known_tokens(&self) -> Vec<Token> {
         self.tokens.lock().known.clone()
     }
 
-    /// The token of the next registration, on disk before the ledger is told: whatever becomes of the answer, the
-    /// storage can prove itself. A start without an answer leaves its token beside the next one, because the ledger
-    /// may have it; reusing it instead would make a copy of the disk from that time as good as this one.
+    /// Returns the token for the next registration. It is written to the disk before the ledger gets it, so the storage can
+    /// prove its identity even if the reply is lost. The next start then keeps that token, which the ledger may have, but
+    /// offers a new one. If it offered the same token, a copy of the disk from that time would pass as the original.
     pub fn prepare(&self) -> Result<Token> {
         let mut tokens = self.tokens.lock();
         let full = tokens.known.len() >= limits::OPEN_TOKENS;
@@ -233,11 +233,11 @@ impl StorageFile {
         Ok(next)
     }
 
-    /// The ledger has the token: the ones before it are worth nothing from now on.
+    /// Records that the ledger has accepted `token`, and drops all earlier tokens.
     pub fn registered(&self, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
         self.write_tokens(&[token])?;
-        // Not to be offered a second time: the next registration is to find out a copy that has this one.
+        // The next registration must offer a new token, so that a copy of the disk with this one is detected.
         *tokens = Tokens { known: vec![token], own: false };
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! What a ledger's file says of what was removed, read without changing a byte of it: opening it to write changes some,
-//! and a start that is refused is to change none.
+//! Reads a summary of a ledger's file without changing the file. redb writes to a file when it opens it for writing, and a
+//! start that is refused must leave the store untouched.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -22,21 +22,21 @@ use crate::error::{Error, Kind, Result};
 /// The file is copied in pieces, because a second buffer of its size would double the page faults.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// What was removed, and whether the storage has ever been opened.
+/// The removals that a ledger's file records, and whether its storage has ever been in use.
 #[derive(Debug, Default)]
 pub struct LedgerSummary {
-    /// The highest generation of each scope that was applied or asked for.
+    /// The highest generation that was applied or requested for each scope.
     pub removed: Applied,
-    /// What stands for the removals of deleted tenants.
+    /// The baseline, which replaces the rows of deleted tenants.
     pub baseline: Baseline,
-    /// Whether the storage took part before: then it had its data.
+    /// Whether the storage has ever registered. If so, the store's data must exist.
     pub registered: bool,
 }
 
-/// Looks at a copy in memory of the ledger of `storage`. `path` is what messages call it.
+/// Checks and summarises the ledger of `storage`, through a copy of the file in memory. `path` is only for messages.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] where the file is not, or not wholly, the ledger of this storage.
+/// [`Kind::Corrupt`] if the file is damaged or is not this storage's ledger.
 pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
     look_at(path, storage, || copy_of(file))
 }

@@ -19,30 +19,30 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::scope::{Generation, Scope};
 
-/// `format`, and `storage`: whose ledger this is. [`NEW_IDENTITY`] is optional.
+/// Has the keys `format`, `storage` (the identity of the file's owner) and, optionally, [`NEW_IDENTITY`].
 pub(super) const IDENTITY: TableDefinition<&str, &str> = TableDefinition::new("identity");
 /// The key in [`IDENTITY`] of the identity that a store took because a copy had its first one.
 pub(super) const NEW_IDENTITY: &str = "member";
 /// The storage's tokens, oldest first.
 pub(super) const TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
-/// The storage's markers: scope, highest generation applied.
+/// The storage's markers: maps a scope to the highest generation applied.
 pub(super) const APPLIED: TableDefinition<&str, u64> = TableDefinition::new("applied");
 
-/// The highest generation given.
+/// The highest generation that was assigned to a request.
 pub(super) const SEQUENCE: TableDefinition<(), u64> = TableDefinition::new("sequence");
 /// Every storage that ever registered.
 pub(super) const STORAGES: TableDefinition<u128, &str> = TableDefinition::new("storages");
-/// Scope, highest generations requested: physical, logical.
+/// Maps a scope to its floor: the highest generations of its physical and of its logical requests.
 pub(super) const FLOORS: TableDefinition<&str, (u64, u64)> = TableDefinition::new("floors");
-/// Storage and scope, highest generation acknowledged.
+/// Maps a storage and a scope to the highest generation that the storage has acknowledged.
 pub(super) const WATERMARKS: TableDefinition<(u128, &str), u64> = TableDefinition::new("watermarks");
-/// Requests that are not complete. Never dropped.
+/// The incomplete requests, by generation. They are never dropped.
 pub(super) const WAITING: TableDefinition<u64, &str> = TableDefinition::new("waiting");
-/// Requests that are; the oldest are dropped.
+/// The complete requests, by generation. The oldest are dropped.
 pub(super) const COMPLETE: TableDefinition<u64, &str> = TableDefinition::new("complete");
-/// What is left of dropped requests that had an id.
+/// The reduced form of the requests that were dropped from [`COMPLETE`] and had an id.
 pub(super) const PAST: TableDefinition<u64, &str> = TableDefinition::new("past");
-/// Id, generation of the request that was made with it.
+/// Maps a request's id to its generation.
 pub(super) const IDS: TableDefinition<&str, u64> = TableDefinition::new("ids");
 
 /// The format that this build writes.
@@ -50,15 +50,13 @@ const FORMAT: &str = "1";
 
 /// The key of the global scope: no tenant has this name.
 pub(super) const GLOBAL: &str = "*";
-/// Above every key of a scope.
+/// Sorts after the key of every scope, and so serves as the end of a range.
 const BEYOND: &str = "\x7f";
 
-/// The key of a scope.
 pub(super) fn scope_key(scope: &Scope) -> &str {
     scope.tenant().map_or(GLOBAL, Tenant::as_str)
 }
 
-/// The scope of a key.
 pub(super) fn to_scope(key: &str) -> Result<Scope> {
     match key {
         GLOBAL => Ok(Scope::Global),
@@ -66,7 +64,7 @@ pub(super) fn to_scope(key: &str) -> Result<Scope> {
     }
 }
 
-/// Writes every table of a new file.
+/// Creates the tables of a new file.
 pub(super) fn found(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
     let mut identity = tx.open_table(IDENTITY)?;
     identity.insert("format", FORMAT)?;
@@ -84,7 +82,7 @@ pub(super) fn found(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
     Ok(())
 }
 
-/// Reads every entry of every table, so that nothing unreadable is met later.
+/// Decodes the entries of the tables, so that damage is found at the open and not during a removal.
 pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     check_identity(tx, storage)?;
     new_identity(tx)?;
@@ -146,13 +144,13 @@ pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> 
     Ok(())
 }
 
-/// The highest generation given.
+/// Reads the highest assigned generation from [`SEQUENCE`].
 pub(super) fn sequence(table: &impl ReadableTable<(), u64>) -> Result<Generation> {
     let entry = table.get(())?.ok_or_else(|| corrupt("it has no generation counter"))?;
     Ok(Generation(entry.value()))
 }
 
-/// The storage's markers.
+/// Reads the storage's markers from [`APPLIED`].
 pub(super) fn applied(table: &impl ReadableTable<&'static str, u64>) -> Result<Applied> {
     let mut applied = Applied::default();
     for entry in table.iter()? {
@@ -162,7 +160,7 @@ pub(super) fn applied(table: &impl ReadableTable<&'static str, u64>) -> Result<A
     Ok(applied)
 }
 
-/// The highest generation of each scope that was applied or asked for.
+/// The highest generation that was applied or requested for each scope.
 pub(super) fn removed(tx: &ReadTransaction) -> Result<Applied> {
     let mut removed = applied(&tx.open_table(APPLIED)?)?;
     for entry in tx.open_table(FLOORS)?.iter()? {
@@ -195,7 +193,7 @@ pub(super) fn watermarks(
     Ok(marks)
 }
 
-/// What is known of a storage.
+/// Reads a storage's registration from [`STORAGES`].
 pub(super) fn member(
     table: &impl ReadableTable<u128, &'static str>,
     storage: Uuid,
@@ -203,10 +201,10 @@ pub(super) fn member(
     table.get(storage.as_u128())?.map(|text| row::from_text(text.value())).transpose()
 }
 
-/// Scope, the request that was asked for last: its generation and its mark. Only of a coordinator's.
+/// Maps a scope to the generation and the mark (random ID) of the fleet's last request. Unused with a local ledger.
 pub(super) const ASKED: TableDefinition<&str, (u64, u128)> = TableDefinition::new("asked");
 
-/// Of each scope the request that was asked for last.
+/// The generation and the mark (random ID) of the fleet's last request for each scope.
 pub(super) type LastRequests = BTreeMap<Scope, (Generation, Uuid)>;
 
 pub(super) fn asked(tx: &ReadTransaction) -> Result<LastRequests> {
@@ -223,10 +221,10 @@ pub(super) fn asked(tx: &ReadTransaction) -> Result<LastRequests> {
     Ok(asked)
 }
 
-/// The generation of an applied removal, its scope, and the records that it has deleted. Missing until the first.
+/// Maps an applied removal's generation to its scope and its count of deleted records. The first removal creates it.
 pub(super) const DELETED: TableDefinition<u64, (&str, u64)> = TableDefinition::new("deleted");
 
-/// Notes what a removal has deleted; the oldest go.
+/// Records how many records a removal has deleted, and drops the oldest counts beyond the limit.
 pub(super) fn note_deleted(
     tx: &WriteTransaction,
     scope: &Scope,
@@ -241,7 +239,7 @@ pub(super) fn note_deleted(
     Ok(())
 }
 
-/// A tenant's name or `*`, and its baseline. Missing until the first tenant is dropped.
+/// Maps a tenant's name, or `*` for all other names, to its baseline. Missing until the first tenant is dropped.
 const BASELINE: TableDefinition<&str, u64> = TableDefinition::new("baseline");
 
 pub(super) fn baseline(tx: &ReadTransaction) -> Result<Baseline> {

@@ -1,23 +1,23 @@
-//! What keeps a coordinator from its work: noted when it begins, told for as long as it lasts.
+//! Tracks a persistent failure to use the coordinator, which is logged once and shown in the status while it lasts.
 
 use parking_lot::Mutex;
 
 use super::local::now_ms;
 use crate::error::{Error, Kind, Result};
 
-/// Why nothing is heard of a coordinator, or nothing recorded there.
+/// An ongoing failure to read from or write to the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
-    /// What kind of error it is.
+    /// The kind of the latest error.
     pub kind: Kind,
-    /// The sentence for people.
+    /// The message of the latest error.
     pub why: String,
-    /// Since when: milliseconds since 1970.
+    /// When errors of this kind began, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
 impl Trouble {
-    /// As the status calls it.
+    /// The word that the status shows for this failure.
     pub fn word(&self) -> &'static str {
         match self.kind {
             Kind::Unreachable => "unreachable",
@@ -29,12 +29,12 @@ impl Trouble {
     }
 }
 
-/// The trouble with one thing that is done again and again.
+/// Tracks whether a repeated operation is failing, and since when.
 #[derive(Debug, Default)]
 pub struct Lasting(Mutex<Option<Trouble>>);
 
 impl Lasting {
-    /// Notes how it went this time. The log has the beginning and the end: `what` is a sentence's beginning, "cannot ...".
+    /// Records the operation's latest result, and logs when a failure begins or ends. `what` has the form "cannot ...".
     pub fn note<T>(&self, what: &str, done: &Result<T>) {
         match done {
             Ok(_) => self.end(what),
@@ -58,7 +58,7 @@ impl Lasting {
         }
     }
 
-    /// The trouble that lasts.
+    /// The current failure, or `None` if the operation last succeeded.
     pub fn now(&self) -> Option<Trouble> {
         self.0.lock().clone()
     }

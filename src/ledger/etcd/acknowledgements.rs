@@ -1,4 +1,4 @@
-//! What a storage has still to do, what it has done, and what is complete with that.
+//! Reads a storage's pending removals from etcd, records its acknowledgements, and records which requests are complete.
 //!
 //! - A daemon's poll of etcd first checks whether anything has changed. Every tenant that has been cleared
 //!   has rows in etcd, so reading them all each time would be costly. etcd returns the rows only if they have
@@ -31,8 +31,8 @@ use crate::ledger::rules::{self, Member, no_such};
 use crate::scope::{Generation, Scope};
 
 impl EtcdLedger {
-    /// How a storage stands. Every tenant that has been cleared has a floor, and a mark of each storage: they are only read
-    /// where one of them may have changed.
+    /// Polls a storage's progress, and renews its session if that is due. Every tenant that was ever cleared has a floor
+    /// and a watermark, so these are read only if one may have changed. Otherwise the cached progress is returned.
     pub(super) fn standing_of(&self, storage: Uuid) -> Result<StorageProgress> {
         let (same, known) = self.standings.lock().get(&storage).cloned().unzip();
         let standing = match self.read_unless(same.unwrap_or_default(), self.standing_ranges(storage))? {
@@ -41,13 +41,13 @@ impl EtcdLedger {
                 known.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?
             }
         };
-        // Afterwards: whoever asks a cluster that is silent is told so by the first call, not by the last.
+        // These come after the read, so that an unreachable cluster fails the poll after one timeout and not after several.
         self.keep_session(storage);
         self.settle_in_turn();
         Ok(standing)
     }
 
-    /// How an identity stands, whichever daemon has it now.
+    /// Reads the progress of a storage identity, without checking which daemon has that identity now.
     pub(super) fn recorded_standing(&self, storage: Uuid) -> Result<StorageProgress> {
         self.to_standing(storage, &self.read(self.standing_ranges(storage))?)
     }
@@ -97,7 +97,7 @@ impl EtcdLedger {
             self.note_removals_before_joining(row, floors)?;
         }
         let standing = self.to_standing(storage, found)?;
-        // Whoever submits writes the sequence and a floor, and whoever acknowledges when the storage was seen.
+        // These keys show every change: a submission writes `seq` and a floor, and an acknowledgement writes `seen`.
         let mut same = Compare::same(&self.keys.storage(storage), row);
         same.extend(Compare::same(&self.keys.seq(), seq));
         same.extend(Compare::same(&self.keys.seen(storage), seen));
@@ -116,7 +116,7 @@ impl EtcdLedger {
         let first = rows::record::<StorageRow>(row)?.first;
         let mut before = Applied::default();
         for (scope, latest) in self.latest_removals(floors)?.scopes() {
-            // A floor above `first` is pending or applied here. It hides an earlier one, which was at most `first`.
+            // A floor above `first` is pending or applied here. It may have replaced an earlier floor, of at most `first`.
             before.advance(&scope, latest.min(first));
         }
         self.before_joining.get_or_init(|| before.into());
@@ -139,7 +139,7 @@ impl EtcdLedger {
         self.before_joining.get().map(|before| std::mem::take(&mut *before.lock())).unwrap_or_default()
     }
 
-    /// What nobody noted, because whoever was to died, somebody of the fleet finds about once an interval.
+    /// Records completions that a crashed daemon left out. In each poll interval, about one random daemon does so.
     fn settle_in_turn(&self) {
         let size = self.size.load(Ordering::Relaxed).max(1);
         let is_turn = Uuid::new_v4().as_u128().is_multiple_of(size as u128);
@@ -188,7 +188,7 @@ impl EtcdLedger {
             let mut marks = Applied::default();
             marks.advance(&Scope::Global, rows::number(&global)?);
             marks.advance(scope, rows::number(&own)?);
-            // A copy may owe a request whose record was dropped. The floor still shows that it is of this scope.
+            // A copy of a store may owe a request whose record was dropped. The floor still proves the request's scope.
             let floor = floor.one().map(rows::to_floor).transpose()?;
             let is_floor = floor.is_some_and(|(floor, _)| floor.highest() == generation);
             let is_owed = is_floor && !marks.covers(scope, generation);
@@ -204,7 +204,7 @@ impl EtcdLedger {
             let change = vec![Op::put(&mark, number(generation)), self.put_seen(storage)];
             Ok(self.commit(compare, change)?.then_some(()))
         })?;
-        // Also where the answer of the commit was lost, and the next look found it done.
+        // This also covers a commit whose reply was lost, and which the next attempt found to have happened.
         if has_tried {
             self.settle_quietly(scope, generation, Some(storage));
         }
@@ -240,7 +240,7 @@ impl EtcdLedger {
         })
     }
 
-    /// The same, where what it notes follows from what is recorded: whoever comes next notes it.
+    /// Like [`Self::settle`], but only logs an error, because a later poll can still record the completions.
     pub(super) fn settle_quietly(&self, scope: &Scope, last: Generation, by: Option<Uuid>) {
         if let Err(e) = self.settle(scope, last, by) {
             log::warn!("cannot record which requests are complete: {e}");
@@ -248,11 +248,11 @@ impl EtcdLedger {
         }
     }
 
-    /// Notes the requests of a scope, up to a generation, for which nobody is waited any more. Two storages that
-    /// acknowledge at the same time both look afterwards, so one of them sees both.
+    /// Records the completion of each open request in `scope`, up to `last`, that all its targets have acknowledged. Of two
+    /// storages that acknowledge at the same time, each calls this afterwards, so one sees both acknowledgements.
     fn settle(&self, scope: &Scope, last: Generation, by: Option<Uuid>) -> Result<()> {
-        // All of the circle of members, from behind the one who asks round to him: a few at first, since who acknowledges
-        // early soon finds another who has not.
+        // Go through the members as a ring, starting after `by`. The first batch is small, because a storage that
+        // acknowledges early soon finds a member that has not, and can stop there.
         let start = by.unwrap_or(Uuid::nil());
         let start_key = self.keys.storage(start).into_bytes();
         let mut after = start_key.clone();
@@ -274,7 +274,7 @@ impl EtcdLedger {
                 some.push((id, rows::record::<StorageRow>(entry)?.first));
             }
             let is_last = page.kvs.len() < at_once;
-            // Also behind what is no storage's.
+            // Continue after the page's last key, even if that is a foreign key and names no storage.
             after = page.kvs.last().map_or(after, |entry| entry.key.0.clone());
             some.retain(|(id, _)| !is_round || *id <= start);
             let scopes = settled.iter().map(|(_, of, _)| of.clone()).collect();
@@ -316,11 +316,11 @@ impl EtcdLedger {
         let row = DoneRow { completed_ms: now_ms() };
         let change =
             vec![Op::delete(&open), Op::put(&self.keys.numbered("done", generation), row::to_text(&row))];
-        // Where it is not open any more, another has noted it.
+        // If the comparison fails, another daemon has recorded the completion.
         self.commit(vec![Compare::unchanged(&open, revision)], change).map(drop)
     }
 
-    /// What storages have acknowledged of these scopes. Of all others each may have as many marks as there are tenants.
+    /// Reads the storages' global watermarks and those of `scopes`. Reading all would take a key per storage and tenant.
     pub(super) fn marks_of(
         &self,
         storages: impl Iterator<Item = Uuid>,
@@ -338,7 +338,7 @@ impl EtcdLedger {
         self.marks(&all)
     }
 
-    /// Acknowledgements, by storage.
+    /// Parses `ack` keys into the watermarks of each storage.
     pub(super) fn marks(&self, found: &RangeResponse) -> Result<BTreeMap<Uuid, Applied>> {
         let mut marks = BTreeMap::<Uuid, Applied>::new();
         for entry in &found.kvs {
@@ -353,17 +353,16 @@ impl EtcdLedger {
         Ok(marks)
     }
 
-    /// The generation that a key names.
     pub(super) fn generation_of(&self, kind: &str, entry: &KeyValue) -> Option<Generation> {
         self.parse_key(kind, entry, |name| keys::to_number(name.as_bytes()))
     }
 
-    /// The storage that a key names.
+    /// Parses the storage's identity from a key of the form `{kind}/{id}`.
     pub(super) fn named(&self, kind: &str, entry: &KeyValue) -> Option<Uuid> {
         self.parse_key(kind, entry, |name| Uuid::parse_str(name).ok())
     }
 
-    /// What a key names behind its kind; none where it is not the ledger's.
+    /// Parses the part of a key after `{kind}/`. If that fails, the key is reported as foreign, and the result is `None`.
     pub(super) fn parse_key<T>(
         &self,
         kind: &str,

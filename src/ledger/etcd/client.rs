@@ -1,8 +1,8 @@
-//! Calls of etcd's gateway: endpoints one after the other until one answers, within a bound; with a user's token where
-//! there is one.
+//! An HTTP client for etcd's JSON gateway. It tries one endpoint after another until one answers or the time is up, and
+//! authenticates if the cluster requires a user.
 //!
-//! A call that is sent again may have happened before. So nothing is written but by transactions that compare what they
-//! change, and each of those finds out by itself whether it was the one.
+//! A call that is retried may already have taken effect. So every write must be a transaction that compares the keys that
+//! it changes, and its caller must be able to find out whether an earlier try committed.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -22,10 +22,9 @@ use super::wire::{Authenticated, Refusal, Version};
 use crate::config::{Again, Coordinator, EtcdSettings, EtcdTls, EtcdUser, limits, saved_text};
 use crate::error::{Error, Kind, Result};
 
-/// The oldest release whose gateway has the form that is spoken here.
+/// The oldest etcd release whose gateway has the API that this client uses.
 const OLDEST: (u32, u32) = (3, 4);
 
-/// A way to a cluster.
 pub(super) struct Client {
     endpoints: Vec<Endpoint>,
     access: Mutex<Access>,
@@ -33,18 +32,18 @@ pub(super) struct Client {
     state: Mutex<ClientState>,
 }
 
-/// What lets us in: read again when it does not any more.
+/// The credentials for etcd, and an HTTP agent that uses them. They are read again when etcd rejects them.
 #[derive(Clone)]
 struct Access {
     agent: Agent,
     user: Option<EtcdUser>,
-    /// The files that TLS goes by, as they were.
+    /// The contents of the certificate and key files, kept to detect a change.
     papers: Vec<Vec<u8>>,
 }
 
 #[derive(Debug)]
 struct Endpoint {
-    /// As people write it.
+    /// `HOST:PORT`, as the user gave it.
     name: String,
     url: String,
 }
@@ -56,21 +55,21 @@ struct ClientState {
     /// The endpoint that answered last, or else the first one.
     answered: usize,
     token: Option<Arc<str>>,
-    /// Since when none answers.
+    /// Since when no endpoint has answered. `None` while one answers.
     silent_since: Option<Instant>,
-    /// What lets us in could not be read again, and the log says so.
+    /// Whether rereading the credentials has failed, so that the failure is logged only once.
     is_unreadable: bool,
 }
 
-/// How one attempt at one endpoint ended without an answer.
+/// Why one call to one endpoint has failed, which decides how it is retried.
 enum Attempt {
     /// Another endpoint may answer, or this one later.
     Elsewhere(String),
-    /// What answers here is no etcd that can be used, whatever the others are.
+    /// This endpoint is not a usable etcd, but the other endpoints may be.
     Misfit(Failure),
-    /// The token is not, or no longer, good.
+    /// The authentication token is missing, invalid or expired.
     Token,
-    /// No other endpoint would say anything else.
+    /// Every other endpoint would give the same error, so the call is not retried.
     Final(Failure),
 }
 
@@ -81,10 +80,10 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// A way to the cluster of these settings. Nothing is asked of it yet.
+    /// Creates a client for the cluster of these settings, without contacting it.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] for certificates that are none; what reading them says.
+    /// [`Kind::Invalid`] for an invalid certificate or key; the errors of reading their files.
     pub(super) fn new(settings: &EtcdSettings) -> Result<Client> {
         let scheme = if settings.tls.is_some() { "https" } else { "http" };
         let endpoints = settings
@@ -99,7 +98,7 @@ impl Client {
         })
     }
 
-    /// The answer to a call.
+    /// Posts `body` to `path`, and returns the response. Retries on all endpoints for up to [`limits::ETCD_PATIENCE`].
     pub(super) fn call<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Failure> {
         let body = serde_json::to_vec(body).expect("plain fields have a text");
         let began = Instant::now();
@@ -139,7 +138,7 @@ impl Client {
                             self.state.lock().silent_since = None;
                             return Err(failure);
                         }
-                        // It stays so, and the others may be there in a moment.
+                        // Report this lasting error in preference to those of the other endpoints, which may be transient.
                         last = Error::from(failure).to_string();
                     }
                     Err(Attempt::Elsewhere(_)) if misfits > 0 => {}
@@ -151,15 +150,15 @@ impl Client {
             }
             let silent = {
                 let mut state = self.state.lock();
-                // Each round begins with another one: one that hangs costs its wait once in as many rounds.
+                // Start each round at another endpoint, so that one that hangs does not delay every round.
                 state.current = (first + 1) % self.endpoints.len();
                 state.silent_since.get_or_insert(began).elapsed()
             };
-            // A certificate that has run out is no word of etcd's: nobody answers.
+            // An expired certificate fails the TLS handshake, which looks like no answer. So try rereading the files.
             if std::mem::take(&mut may_renew) && self.renew_access() {
                 continue;
             }
-            // Who has been silent for longer than anybody is waited for is asked once.
+            // Once the cluster has been unreachable for longer than the limit, each call makes only one round.
             if silent + pause >= limits::ETCD_PATIENCE {
                 return Err(self.unreachable(silent, last));
             }
@@ -168,7 +167,7 @@ impl Client {
         }
     }
 
-    /// Reads again what lets us in; whether it has changed.
+    /// Reads the credentials again, and returns whether they have changed.
     fn renew_access(&self) -> bool {
         let renewed = match self.again.as_ref().map(Again::read) {
             Some(Ok(Coordinator::Etcd(settings))) => Access::by(&settings),
@@ -200,8 +199,8 @@ impl Client {
         self.access.lock().agent.clone()
     }
 
-    /// Has the endpoint that answered last tell what happens, a line each time, until it does not, or for as long as is
-    /// good. Nothing is repeated: what a stream says is no more than a reason to ask.
+    /// Opens a stream at the current endpoint, and calls `heard` for each line until the stream ends. There is no retry,
+    /// because the events are only hints that it is time to poll.
     ///
     /// An idle stream looks like a dead one, so it ends after [`limits::ETCD_WATCH`]. The polls notice a dead member sooner.
     pub(super) fn follow(&self, path: &str, body: &impl Serialize, heard: &dyn Fn()) -> Result<(), Failure> {
@@ -237,7 +236,7 @@ impl Client {
         Ok(())
     }
 
-    /// Refuses at once while no endpoint answers. Whoever polls finds out when one does.
+    /// Fails at once if the last call reached no endpoint. The regular polls find out when the cluster is back.
     pub(super) fn require_answering(&self) -> Result<(), Failure> {
         match self.state.lock().silent_since.map(|since| since.elapsed()) {
             None => Ok(()),
@@ -250,7 +249,7 @@ impl Client {
         Failure::Unreachable { endpoints, silent, last }
     }
 
-    /// One call at one endpoint; where the user's token is not good any more, with a new one.
+    /// Makes one call to one endpoint. If the token is rejected, it authenticates and repeats the call once.
     fn attempt(&self, endpoint: &Endpoint, path: &str, body: &[u8]) -> Result<Value, Attempt> {
         let token = self.state.lock().token.clone();
         match self.send(endpoint, path, body, token.as_deref()) {
@@ -262,7 +261,7 @@ impl Client {
         }
     }
 
-    /// A new token; `None` where the cluster asks nobody who he is.
+    /// Gets a new authentication token. Returns `None` if the cluster has authentication turned off.
     fn authenticate(&self, endpoint: &Endpoint) -> Result<Option<Arc<str>>, Attempt> {
         let refused =
             |message: String| Attempt::Final(Failure::Auth { endpoint: endpoint.name.clone(), message });
@@ -312,11 +311,11 @@ impl Client {
         match (status, answer) {
             (200, Ok(answer)) if is_of_etcd(&answer) => Ok(answer),
             (200, Ok(_)) => Err(Attempt::Elsewhere("the answer is not from etcd".to_owned())),
-            // Cut off, or written by what stands in between.
+            // The response was truncated, or comes from a proxy.
             (200, Err(e)) => Err(Attempt::Elsewhere(format!("the answer is not valid JSON ({e})"))),
             (404, _) => Err(Attempt::Misfit(self.without_gateway(endpoint)?)),
             (401, _) => Err(Attempt::Token),
-            // In plain words: a certificate with a name, HTTP where TLS is spoken.
+            // A plain-text refusal, as for a client certificate with a common name, or for HTTP on a TLS port.
             (400..=407, _) => {
                 let message = brief(&String::from_utf8_lossy(&bytes));
                 Err(Attempt::Misfit(Failure::Refused { endpoint: endpoint.name.clone(), code: 0, message }))
@@ -325,7 +324,7 @@ impl Client {
         }
     }
 
-    /// Why an endpoint does not know the gateway's paths.
+    /// Finds out why an endpoint has answered 404: its gateway is off, it is too old, or it is not etcd.
     fn without_gateway(&self, endpoint: &Endpoint) -> Result<Failure, Attempt> {
         let elsewhere = |e: ureq::Error| Attempt::Elsewhere(said(&e));
         let mut answer = self.agent().get(format!("{}/version", endpoint.url)).call().map_err(elsewhere)?;
@@ -344,7 +343,7 @@ impl Access {
         let mut config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
-            // A coordinator is asked directly, whatever the environment says about the web.
+            // Connect to etcd directly, and ignore the proxy variables of the environment.
             .proxy(None)
             .user_agent(concat!("fencefs/", env!("CARGO_PKG_VERSION")))
             .timeout_connect(Some(limits::ETCD_CONNECT_WAIT))
@@ -357,34 +356,34 @@ impl Access {
     }
 }
 
-/// Whether a refusal is this member's, or of this moment, or for good.
+/// Classifies an error from etcd: try another endpoint, get a new token, or give up.
 fn judge(endpoint: &Endpoint, status: u16, refusal: Refusal) -> Attempt {
     let Refusal { code, message } = refusal;
     let name = endpoint.name.clone();
     let message = brief(&message);
     let says = |part: &str| message.contains(part);
     match code {
-        // A member that learns is one day promoted, and one that starts has yet to hear what its cluster can. From 3.6 on the first is
-        // no longer "unavailable", but a precondition that failed: of this member, and of no other.
+        // A learner is promoted later, and a starting member has yet to learn its cluster's capabilities. Since etcd 3.6 a
+        // learner's error has the code FAILED_PRECONDITION and not UNAVAILABLE, but it still concerns only that member.
         _ if says("not supported for learner") || says("not capable") => Attempt::Elsewhere(message),
         code::UNAUTHENTICATED => Attempt::Token,
-        // The roles changed since the token was made, or there is none.
+        // The roles have changed since the token was issued, or no token was sent.
         code::INVALID_ARGUMENT if says("auth store is old") || says("user name is empty") => Attempt::Token,
         code::PERMISSION_DENIED => Attempt::Final(Failure::Auth { endpoint: name, message }),
         code::UNAVAILABLE | code::CANCELLED | code::DEADLINE_EXCEEDED => Attempt::Elsewhere(message),
         code::RESOURCE_EXHAUSTED if !says("database space") => Attempt::Elsewhere(message),
-        // Old releases wrap what is of the moment in "unknown".
+        // Old releases report transient errors with the code UNKNOWN.
         _ if status == 503 || says("leader") || says("timed out") => Attempt::Elsewhere(message),
         _ => Attempt::Final(Failure::Refused { endpoint: name, code, message }),
     }
 }
 
-/// Whether an answer has what each of etcd's has; those of streams have it within.
+/// Whether a response has the `header` that etcd always sends. A stream's response has it inside `result`.
 fn is_of_etcd(answer: &Value) -> bool {
     answer.get("result").unwrap_or(answer).get("header").is_some()
 }
 
-/// A sentence of somebody else's, in one line: it may be a whole page of a proxy's.
+/// Shortens a server's message to one line, since a proxy may send a whole HTML page.
 fn brief(text: &str) -> String {
     const LONGEST: usize = 300;
     let line = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
@@ -407,7 +406,7 @@ fn said(e: &ureq::Error) -> String {
     }
 }
 
-/// How TLS is spoken, by files whose content is added to `papers`.
+/// Builds the TLS configuration from the PEM files, and appends the content of each file to `pem_files`.
 fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
     let bad = |path: &std::path::Path, what: &str| {
         Error::new(Kind::Invalid, format!("{} {what} (PEM format is required)", path.display()))
@@ -416,7 +415,7 @@ fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
     let read = |path: &std::path::Path| {
         let saved =
             std::fs::read(path).map_err(|e| Error::os(format!("cannot read {}", path.display()), e))?;
-        // The other form that tools write begins with a mark of ASN.1.
+        // A file in DER format begins with the ASN.1 tag of a SEQUENCE.
         if saved.starts_with(&[0x30]) && !saved.is_ascii() {
             return Err(bad(path, "is in DER format, which openssl can convert"));
         }

@@ -17,19 +17,19 @@ use crate::ledger::baseline::Baseline;
 use crate::ledger::row;
 use crate::scope::{Generation, Scope};
 
-/// Each tenant that goes takes two operations, and the baseline one more.
+/// The most tenants that one transaction drops. Each takes two operations, and the baseline takes one more.
 const TENANTS_AT_ONCE: usize = limits::ETCD_MARKS_AT_ONCE / 2;
 
-/// A tenant whose keys go.
+/// A deleted tenant whose keys in etcd are to be dropped.
 struct Deleted<'a> {
-    /// Its last removal, or 0 if it has only a baseline of its own.
+    /// The generation of the tenant's last removal, or 0 if it has a baseline key but no floor.
     latest: Generation,
     scope: Scope,
     floor: Option<&'a KeyValue>,
 }
 
 impl EtcdLedger {
-    /// The baseline in the floors and baselines of one moment. A tenant that has a floor needs none.
+    /// Builds the baseline from the `floor` and `baseline` keys of one read. A tenant that has a floor gets the baseline 0.
     pub(super) fn to_baseline(&self, floors: &RangeResponse, baselines: &RangeResponse) -> Result<Baseline> {
         let mut baseline = Baseline::default();
         for entry in &baselines.kvs {
@@ -45,7 +45,7 @@ impl EtcdLedger {
         Ok(baseline)
     }
 
-    /// Drops the floors of the deleted tenants, except the latest ones, for as long as the caller `goes_on`.
+    /// Drops the floors of the deleted tenants, except the latest ones. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_deleted_tenants(&self, goes_on: &dyn Fn() -> bool) -> Result<()> {
         let key = self.keys.baseline(&Scope::Global);
         let [floors, baselines, open, current] = self.read([
@@ -109,7 +109,7 @@ impl EtcdLedger {
         self.tenants_of_all(&members)
     }
 
-    /// Deletes a storage's acknowledgements of the tenants that have no floor, for as long as the caller `goes_on`.
+    /// Deletes a storage's acknowledgements of the tenants that have no floor. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_acknowledgements(&self, storage: Uuid, goes_on: &dyn Fn() -> bool) -> Result<()> {
         let [floors, acks] = self.read([self.keys.all("floor"), self.keys.acks_of(storage)])?;
         let floors = self.by_tenant("floor", &floors);
@@ -129,14 +129,14 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// The keys of a kind that name a tenant.
+    /// Maps each tenant to its key of this kind in `found`. The key of the global scope is left out.
     fn by_tenant<'a>(&self, kind: &str, found: &'a RangeResponse) -> BTreeMap<Tenant, &'a KeyValue> {
         let tenant_of = |entry| self.parse_key(kind, entry, keys::to_scope)?.tenant().cloned();
         found.kvs.iter().filter_map(|entry| Some((tenant_of(entry)?, entry))).collect()
     }
 }
 
-/// The tenants whose keys go, oldest first. It is empty unless a floor is among them.
+/// The tenants whose keys are to be dropped, oldest first. The list is empty unless one of them has a floor.
 fn choose_deleted<'a>(
     floors: &BTreeMap<Tenant, &'a KeyValue>,
     named: &BTreeMap<Tenant, &KeyValue>,

@@ -1,36 +1,36 @@
-//! What may go wrong with etcd, and what a person can do about it.
+//! The ways in which a call to etcd can fail, and the advice that their messages give.
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use crate::error::{Error, Kind};
 
-/// Why a call has no answer that counts.
+/// Why a call to etcd has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// No endpoint answered, for so long. What was asked may have happened.
+    /// No endpoint has answered for the time `silent`. The call may have taken effect all the same.
     Unreachable { endpoints: Vec<String>, silent: Duration, last: String },
-    /// etcd understood, and will not.
+    /// etcd has answered with an error.
     Refused { endpoint: String, code: i64, message: String },
-    /// A release whose gateway has another form.
+    /// The etcd release is too old for this client's API.
     TooOld { endpoint: String, version: String },
-    /// There is etcd, and its gateway is switched off.
+    /// The server is etcd, but its JSON gateway is switched off.
     GatewayOff { endpoint: String },
-    /// Not with this user, or this password.
+    /// etcd rejects the user or the password, or the user lacks a permission.
     Auth { endpoint: String, message: String },
-    /// Something answers that is not etcd, or not as etcd does.
+    /// The response does not have the form of etcd's responses.
     Garbled { endpoint: String, what: String },
 }
 
-/// What etcd holds, or answers, is not what it must be.
+/// The kind of error for an invalid value in etcd, or an invalid response from it.
 pub(super) const UNREADABLE: Kind = Kind::Coordinator(libc::EIO);
 
-/// A record in etcd, or an answer of it, that is not as it must be.
+/// The error for an invalid value in etcd, or an invalid response from it.
 pub(super) fn corrupt(what: impl Display) -> Error {
     Error::new(UNREADABLE, format!("the ledger in etcd is damaged, or was changed by hand: {what}"))
 }
 
-/// Codes of gRPC.
+/// gRPC status codes.
 pub(super) mod code {
     pub(in super::super) const CANCELLED: i64 = 1;
     pub(in super::super) const INVALID_ARGUMENT: i64 = 3;

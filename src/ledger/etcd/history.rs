@@ -1,4 +1,4 @@
-//! Requests as they stand.
+//! Looks requests up in etcd, and derives their current state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::ledger::request::Request;
 use crate::ledger::rules::{no_such, no_such_id};
 use crate::scope::{Generation, Scope};
 
-/// Whose acknowledgements to ask for, and of what.
+/// The storages and the scopes whose watermarks must be read.
 #[derive(Default)]
 struct HistoryQuery {
     storages: BTreeSet<Uuid>,
@@ -38,7 +38,7 @@ impl EtcdLedger {
                 return Err(no_such_id(id));
             }
             let generation = rows::number(&found)?;
-            // Gone from both places only if it was dropped between the two reads: then its id is gone as well.
+            // A request moves from `req` to `past`, and is then dropped with its id. It may move between these reads.
             let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
             if let Some(entry) = past.one() {
                 return rows::record::<RequestRow>(entry)?.request(generation).map(Some);
@@ -94,11 +94,11 @@ impl EtcdLedger {
         self.assembled(made.collect::<Result<_>>()?)
     }
 
-    /// Requests with what has become of them. Asked for after they were read: who joins meanwhile is no target of them.
+    /// Adds the targets and the state to stored requests. A storage that joined after they were read is not their target.
     fn assembled(&self, made: Vec<Made>) -> Result<Vec<Request>> {
         let [storages, retired] = self.read_parts(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
-        // Of those that are complete every target has acknowledged that was not forgotten.
+        // For a complete request only the retired targets' watermarks are needed, since all others have acknowledged it.
         let mut here = HistoryQuery::default();
         let mut gone = HistoryQuery::default();
         for made in &made {

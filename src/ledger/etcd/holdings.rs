@@ -70,7 +70,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Makes etcd's list equal to `tenants`, and ends with `stamp`. A list that is written in parts has a void stamp in between.
+    /// Makes etcd's list equal to `tenants`, then writes `stamp`. Between several transactions, the stamp is void.
     fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
         let record = |tenant: &Tenant| match self.keys.has(storage, tenant) {
             key if tenants.contains(tenant) => Op::put(&key, ""),
@@ -113,7 +113,7 @@ impl EtcdLedger {
                 }
             }
         }
-        // While etcd takes no writes, as when it is full, nobody can record a new tenant.
+        // Test that etcd takes writes. While it does not, as when it is full, the other hosts cannot record new tenants.
         if !others.is_empty() {
             self.change_own(own, vec![self.put_seen(own)])?;
         }
@@ -140,7 +140,7 @@ impl EtcdLedger {
         ))
     }
 
-    /// Records what removals have left in the daemon's store. This comes before each acknowledgement.
+    /// Records the files that removals have left in the daemon's store. The agent calls this before each acknowledgement.
     pub(crate) fn record_leftovers(&self, storage: Uuid, left: Leftovers) -> Result<()> {
         let key = self.keys.left(storage);
         let has_any = !left.quarantined.is_empty() || left.attached > Some(0);
@@ -152,7 +152,7 @@ impl EtcdLedger {
         self.change_own(storage, vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))])
     }
 
-    /// What removals have left, in each store that has anything.
+    /// The files that removals have left, for each store that has any.
     pub(crate) fn leftovers(&self) -> Result<BTreeMap<Uuid, Leftovers>> {
         let [found] = self.read_parts(["left"])?;
         let named = found.kvs.iter().filter_map(|entry| Some((self.named("left", entry)?, entry)));

@@ -1,22 +1,22 @@
-//! The names of what is kept in etcd, and how numbers and names are spelled there. Pure.
+//! The names of the ledger's keys in etcd, and the encoding of numbers and scopes in them.
 //!
 //! | below PREFIX | value |
 //! |---|---|
-//! | `ledger_id` | whose ledger this is, for good |
-//! | `seq` | the highest generation given |
+//! | `ledger_id` | the ledger's UUID, which never changes |
+//! | `seq` | the highest generation assigned |
 //! | `bump` | how far an operator moved `seq` on, after the ledger went backwards |
-//! | `mver` | written at every change of the members; its revision counts, not its value |
+//! | `mver` | the members' version: written whenever they change; only its revision is used |
 //! | `storage/{id}` | a member: its token, and the generation that it joined after |
-//! | `retired/{id}` | one that was forgotten, and the last generation that it was a target of |
+//! | `retired/{id}` | a retired storage, and the last generation that it was a target of |
 //! | `gone/{id}` | nothing; it replaces the row of a storage that was retired long ago, and is never listed |
 //! | `session/{id}` | a member's running daemon, under a lease |
-//! | `seen/{id}` | when it was last known to run |
+//! | `seen/{id}` | when the member's daemon was last known to run |
 //! | `rid/{request}` | generation of the request with this id |
-//! | `req/{gen}` | a request, as it was made |
-//! | `open/{gen}` | its scope, until it is complete |
-//! | `done/{gen}` | when it was complete |
-//! | `fail/{gen}` | attempts that failed, and why the last did |
-//! | `past/{gen}` | what is left of a request that was dropped and had an id |
+//! | `req/{gen}` | a request, as it was submitted |
+//! | `open/{gen}` | the request's scope; the key exists until the request is complete |
+//! | `done/{gen}` | when the request became complete |
+//! | `fail/{gen}` | the number of failed attempts, and the last error |
+//! | `past/{gen}` | the reduced form of a request that was dropped and had an id |
 //! | `floor/g`, `floor/t/{tenant}` | highest generations requested: physical, logical; the mark of the higher request |
 //! | `baseline/g` | the baseline's generation, and a mark that changes whenever the baseline of a name does |
 //! | `baseline/t/{tenant}` | the earlier baseline of a tenant that exists and has no floor |
@@ -32,17 +32,17 @@ use crate::key::Tenant;
 use crate::percent::{decode, encode};
 use crate::scope::{Generation, Scope};
 
-/// Digits of a number in a key, so that the order of keys is that of numbers.
+/// Numbers in keys are padded to this many digits, so that the keys sort in numeric order.
 const DIGITS: usize = 20;
-/// What the keys of a ledger begin with behind its prefix, where there are many.
+/// The kinds of keys of which a ledger has many. A key's kind is its first path component below the prefix.
 pub(super) const KINDS: [&str; 16] = [
     "storage", "retired", "session", "seen", "rid", "req", "open", "done", "fail", "past", "floor", "ack",
     "has", "left", "baseline", "gone",
 ];
-/// Those of them that have a number and nothing else.
+/// The kinds whose keys have the form `{kind}/{generation}`.
 const NUMBERED: [&str; 5] = ["req", "open", "done", "fail", "past"];
 
-/// The keys below one prefix.
+/// Builds the names of the etcd keys below one ledger's prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Keys {
     /// Ends in a slash.
@@ -54,7 +54,7 @@ impl Keys {
         Keys { prefix: format!("{}/", prefix.trim_end_matches('/')) }
     }
 
-    /// Without its slash.
+    /// The prefix without its final slash.
     pub(super) fn prefix(&self) -> &str {
         self.prefix.trim_end_matches('/')
     }
@@ -64,7 +64,7 @@ impl Keys {
         Range::below(&self.prefix)
     }
 
-    /// What a key is called below the prefix.
+    /// The part of a key after the prefix, or `None` if the key is not below the prefix.
     pub(super) fn within<'k>(&self, key: &'k [u8]) -> Option<&'k str> {
         std::str::from_utf8(key.strip_prefix(self.prefix.as_bytes())?).ok()
     }
@@ -137,7 +137,7 @@ impl Keys {
         self.of(&format!("left/{id}"))
     }
 
-    /// What belongs to a generation: one of `req`, `open`, `done`, `fail`, `past`.
+    /// The key `{kind}/{generation}`, where `kind` is one of [`NUMBERED`].
     pub(super) fn numbered(&self, kind: &str, generation: Generation) -> String {
         self.of(&format!("{kind}/{}", number(generation)))
     }
@@ -145,11 +145,11 @@ impl Keys {
     /// Every key of a kind.
     pub(super) fn all(&self, kind: &str) -> Range {
         let all = Range::below(&self.of(&format!("{kind}/")));
-        // Others' keys may be there, which do not count.
+        // Leave out foreign keys, such as those of a ledger with a nested prefix, so that etcd does not count them.
         if NUMBERED.contains(&kind) { all.of_numbers() } else { all }
     }
 
-    /// Every member behind a key, in order.
+    /// The range of the `storage` keys that sort after `key`.
     pub(super) fn storages_after(&self, key: &[u8]) -> Range {
         self.all("storage").from([key, b"\0"].concat())
     }
@@ -159,20 +159,20 @@ impl Keys {
         Range::below(&self.of(&format!("ack/{id}/")))
     }
 
-    /// What a key says after its prefix and its kind.
+    /// The part of a key after the prefix and `{kind}/`.
     pub(super) fn rest<'k>(&self, kind: &str, key: &'k [u8]) -> Option<&'k str> {
         self.within(key)?.strip_prefix(kind)?.strip_prefix('/')
     }
 }
 
-/// How a scope is spelled at the end of a key.
+/// Encodes a scope for the end of a key: `g` or `t/{tenant}`.
 pub(super) fn scope_name(scope: &Scope) -> String {
     scope
         .tenant()
         .map_or_else(|| "g".to_owned(), |tenant| format!("t/{}", encode(tenant.as_str().as_bytes())))
 }
 
-/// The scope that is spelled so.
+/// The inverse of [`scope_name`].
 pub(super) fn to_scope(name: &str) -> Option<Scope> {
     if name == "g" {
         return Some(Scope::Global);
@@ -181,12 +181,12 @@ pub(super) fn to_scope(name: &str) -> Option<Scope> {
     Tenant::new(&tenant).ok().map(Scope::Tenant)
 }
 
-/// A number as it is kept.
+/// Encodes a generation for a key or a value, padded with zeros.
 pub(super) fn number(generation: Generation) -> String {
     format!("{:0DIGITS$}", generation.0)
 }
 
-/// The number that is kept so.
+/// Decodes a generation that is padded to [`DIGITS`] digits.
 pub(super) fn to_number(text: &[u8]) -> Option<Generation> {
     if text.len() != DIGITS || !text.iter().all(u8::is_ascii_digit) {
         return None;

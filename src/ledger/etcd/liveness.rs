@@ -22,8 +22,8 @@ pub(super) enum Liveness {
 }
 
 impl EtcdLedger {
-    /// Watches a store's session until its daemon shows life, or a renewal is overdue. `before_pause` gets the
-    /// daemon's host, and can end the watch with an error.
+    /// Watches a store's session until its daemon shows that it runs, or a renewal is overdue. `before_pause` is called
+    /// with the daemon's host before each sleep, and can end the watch by returning an error.
     pub(super) fn watch_session(
         &self,
         storage: Uuid,

@@ -1,4 +1,4 @@
-//! Who takes part: storages join, live on under a lease, and leave.
+//! The members of a fleet: registers storages, keeps their sessions alive under etcd leases, and counts them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,14 +18,14 @@ use crate::ledger::row;
 use crate::ledger::rules::Member;
 use crate::scope::{Generation, Scope};
 
-/// What a daemon that runs is known by. It says who is there, not who takes part.
+/// A running daemon's session, a key under an etcd lease. It shows presence only: a storage stays a member without it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Session {
     pub(super) token: Token,
     lease: Int,
     lasts: Duration,
     renewed: Instant,
-    /// When the ledger was last told that the daemon runs in a way that outlasts the lease.
+    /// When the daemon last wrote its heartbeat, the key `seen`, which outlasts the lease.
     noted: Instant,
     /// The revision of the registration before this daemon's, or 0 if there was none.
     follows: Int,
@@ -41,7 +41,7 @@ impl Session {
 /// The terms on which a daemon registers an identity.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Claim {
-    /// The token is enough.
+    /// Only the token is checked, even if another daemon has a session under this identity.
     ByToken,
     /// No other daemon may have a session, except the one of this revision, which was seen to be silent.
     IfVacant { silent_session: Int },
@@ -50,7 +50,7 @@ pub(super) enum Claim {
 }
 
 impl EtcdLedger {
-    /// Registers a storage. Returns `false`, and changes nothing, if the claim needs a vacancy and finds none.
+    /// Registers a storage. Returns `false`, and changes nothing, if the claim is `IfVacant` and another daemon may run.
     pub(super) fn join(&self, storage: Uuid, known: &[Token], next: Token, claim: Claim) -> Result<bool> {
         self.begun()?;
         self.look_for_neighbours()?;
@@ -71,7 +71,7 @@ impl EtcdLedger {
             }
             let is_new = before.is_none();
             let row = found.one().map(rows::record::<StorageRow>).transpose()?;
-            // A ledger from a backup has an older token, which its storage may have forgotten. It is excused once.
+            // A restored ledger may have an old token that the storage has dropped. After a bump, accept that token once.
             let excused = row.as_ref().filter(|row| row.bumped < bumped).map(|row| row.token);
             let known: Vec<Token> = known.iter().copied().chain(excused).collect();
             Member::registered(before, &known, next)?;
@@ -106,7 +106,7 @@ impl EtcdLedger {
             };
             change.push(Op::put(&mine, row::to_text(&row)));
             if is_new {
-                // It holds nothing that a generation up to `first` removes.
+                // The new storage has no value that a request up to `first` removes.
                 compare.push(Compare::unchanged(&seq, highest.revision()));
                 change.push(Op::put(&self.keys.ack(storage, &Scope::Global), super::keys::number(first)));
                 change.push(Op::put(&self.keys.mver(), storage.to_string()));
@@ -120,12 +120,12 @@ impl EtcdLedger {
         }
         self.sessions.lock().insert(storage, session);
         self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
-        // With itself.
+        // Count again, now that this storage is a member.
         self.count()?;
         Ok(true)
     }
 
-    /// Everybody, as of a revision of `mver` that was read; where they have changed since, whoever compares that finds out.
+    /// All members, cached under the revision `mver`. The caller's commit must compare `mver` to detect a later change.
     pub(super) fn members_at(&self, mver: Int) -> Result<Arc<Members>> {
         if let Some((of, members)) = &*self.members.lock()
             && *of == mver
@@ -134,7 +134,7 @@ impl EtcdLedger {
         }
         let [storages, retired] = self.read_parts(["storage", "retired"])?;
         let members = Arc::new(self.to_members(&storages, &retired)?);
-        // They are those of a moment only if nobody came or went while they were read.
+        // The read takes several calls, so cache the list only if no member came or went meanwhile.
         let [now] = self.read_keys([&self.keys.mver()])?;
         if now.revision() == mver {
             *self.members.lock() = Some((mver, Arc::clone(&members)));
@@ -146,34 +146,34 @@ impl EtcdLedger {
         Members::of(storages, retired, |kind, entry| self.named(kind, entry))
     }
 
-    /// Whether a session may be that of a running daemon. A daemon that held this daemon's lock has ended.
+    /// Whether a session may belong to a running daemon. It cannot if it names the file that this daemon has locked.
     fn may_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
         let Some(entry) = session.one() else { return Ok(false) };
         Ok(entry.mod_revision != silent_session && rows::record::<SessionRow>(entry)?.lock != self.lock)
     }
 
-    /// The daemon that has registered a storage after this one did. A ledger from a backup has another token
-    /// too, but in an older revision.
+    /// The registration of another daemon that has taken this storage's identity since this daemon registered. A restored
+    /// ledger also has a different token, but in an older revision, and does not count.
     pub(super) fn displaced_by(&self, storage: Uuid) -> Result<Option<Registration>> {
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
         let last = self.last_registration(storage)?;
         Ok(last.filter(|last| last.token != session.token && last.revision > session.follows))
     }
 
-    /// A retired storage has one too. The operator has then retired that daemon's store, and no other.
+    /// The last registration of an identity, even a retired one. A retirement applies only to the store that made it.
     pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
         let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
         let Some(entry) = found.one().or(retired.one()) else { return Ok(None) };
         Ok(Some(Registration { revision: entry.mod_revision, ..rows::record(entry)? }))
     }
 
-    /// The token that a storage must have to be the one that registered here.
+    /// The token with which this process registered the storage, or `None` if it has no session for the storage.
     pub(super) fn own_token(&self, storage: Uuid) -> Option<Token> {
         self.sessions.lock().get(&storage).map(|session| session.token)
     }
 
-    /// Keeps the lease of a storage's session, or makes another. Whether anybody sees the daemon depends on it, and no
-    /// request does: so an error is for the log.
+    /// Renews the lease of a storage's session if that is due, or begins a new session. An error is only logged, because
+    /// removals do not depend on the session.
     pub(super) fn keep_session(&self, storage: Uuid) {
         let trouble = self.recording.now();
         match self.renew_if_due(storage) {
@@ -185,7 +185,7 @@ impl EtcdLedger {
         }
     }
 
-    /// Does nothing while another thread renews.
+    /// Renews the lease, recounts the fleet and writes the heartbeat, if these are due and no other thread does so.
     pub(super) fn renew_if_due(&self, storage: Uuid) -> Result<()> {
         let Some(_renewing) = self.renewing.try_lock() else { return Ok(()) };
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(()) };
@@ -193,20 +193,20 @@ impl EtcdLedger {
         if session.renewed.elapsed() < pace.renew.min(session.lasts / 2) {
             return Ok(());
         }
-        // A fleet that has grown renews less often.
+        // A fleet that has grown renews less often, so the daemon needs a new session with a longer lease.
         match pace.renew > session.lasts / 2 {
             true => self.begin_session(storage)?,
             false => self.renew(storage, &session)?,
         }
         self.count()?;
-        // The note also finds out whether etcd records again.
+        // Writing the heartbeat also tests whether etcd accepts writes again after a failure.
         if session.noted.elapsed() >= pace.note || self.recording.now().is_some() {
             self.note_presence(storage, session.token)?;
         }
         Ok(())
     }
 
-    /// How many storages take part: it decides how often each asks.
+    /// Counts the fleet's members, updates the census, and returns their number, which sets the pace of the polls.
     pub fn count(&self) -> Result<usize> {
         if self.advice.lock().is_some() {
             self.look_for_neighbours()?;
@@ -214,7 +214,8 @@ impl EtcdLedger {
         let kinds = ["storage", "session"];
         let counted = self.read(kinds.map(|kind| self.keys.all(kind).counted()))?;
         let [mut size, mut present] = counted.map(|found| usize::try_from(found.count.0).unwrap_or(0));
-        // Reading every key is dear in a large fleet. A host joins with both of its keys at once, so one alone may be a stranger's.
+        // Read all keys, which is costly, only if some may be foreign. A host joins with both keys, so one alone is
+        // suspect.
         let before = self.census.lock().as_ref().map_or((0, 0), |c| (c.present + c.absent, c.absent));
         let is_suspect = present > size || size > before.0 && size - present > before.1;
         if self.has_strangers.swap(false, Ordering::Relaxed) || is_suspect {
@@ -229,7 +230,7 @@ impl EtcdLedger {
         Ok(size)
     }
 
-    /// The storage that registered through this, where it is one.
+    /// The storage that has a session in this process, if there is exactly one.
     pub(super) fn only_storage(&self) -> Option<Uuid> {
         let sessions = self.sessions.lock();
         sessions.keys().next().copied().filter(|_| sessions.len() == 1)
@@ -243,7 +244,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Changes what is a storage's own, as long as it is the one that registered here: another may have its identity by now.
+    /// Commits `change` only if the storage still has `token`, since another daemon may have taken its identity.
     pub(super) fn change_as(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
         let key = self.keys.storage(storage);
         let [found] = self.read_keys([&key])?;
@@ -256,8 +257,8 @@ impl EtcdLedger {
         Op::put(&self.keys.seen(storage), now_ms().to_string())
     }
 
-    /// The daemon of a storage stops: whoever looks need not wait for its lease to run out. Not tried where etcd is known
-    /// to be silent.
+    /// Deletes the session of a daemon that stops, so that other hosts need not wait for its lease to expire. Does nothing
+    /// if etcd is known to be unreachable.
     pub(super) fn end_session(&self, storage: Uuid) {
         let session = self.sessions.lock().remove(&storage);
         let Some(session) = session.filter(|_| self.client.require_answering().is_ok()) else { return };
@@ -278,10 +279,10 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Another session for a storage whose last one ran out.
+    /// Begins a new session for a storage whose lease has expired or is too short.
     ///
     /// # Errors
-    /// [`Kind::Stale`] where the storage has registered elsewhere since.
+    /// [`Kind::Stale`] if another daemon has registered the storage since.
     pub(super) fn begin_session(&self, storage: Uuid) -> Result<()> {
         let Some(token) = self.own_token(storage) else { return Ok(()) };
         let session = self.session(token)?;
@@ -312,7 +313,7 @@ impl EtcdLedger {
     }
 }
 
-/// Refuses a storage that has registered elsewhere since it did here.
+/// Fails if the token `found` in etcd is not this daemon's `own`, as after another daemon has registered the storage.
 pub(super) fn require_token(storage: Uuid, found: Token, own: Token) -> Result<()> {
     if found == own {
         return Ok(());

@@ -63,7 +63,7 @@ struct NewIdentity {
 }
 
 impl Membership {
-    /// Asks nothing of etcd yet. `path` is the store's directory, and `boot_id` is empty if it is unknown.
+    /// Does not contact etcd yet. `path` is the store's directory, and `boot_id` is empty if it is unknown.
     pub(crate) fn new(
         settings: &EtcdSettings,
         storage: Arc<StorageFile>,
@@ -91,7 +91,7 @@ impl Membership {
         self.storage.take_part_by(&*self.ledger, || self.register(progress))
     }
 
-    /// How the store stands. If a copy has taken its identity, it first joins under a new one.
+    /// Polls the store's progress. If a copy has taken the store's identity, the store first joins under a new one.
     pub(crate) fn standing(&self) -> Result<StorageProgress> {
         let unchanging = self.unfinished.read();
         let standing = self.ledger.standing_of(self.storage.identity());
@@ -144,7 +144,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Leaves the store's identity to the daemon on `other_host`.
+    /// Joins under a new identity, and leaves the old one to the daemon on `other_host`.
     fn take_new_identity(&self, unfinished: &mut Option<NewIdentity>, other_host: &str) -> Result<()> {
         let new = match *unfinished {
             Some(new) => new,
@@ -166,7 +166,7 @@ impl Membership {
         Ok(NewIdentity { storage, token: Uuid::new_v4(), first })
     }
 
-    /// The ledger is told before the disk, so that removals wait for this store even if its disk fails.
+    /// Registers the new identity in etcd before it goes to the disk, so that removals wait for it even if the disk fails.
     fn join_as(&self, new: NewIdentity) -> Result<()> {
         let old = self.storage.identity();
         self.ledger.join(new.storage, &[new.token], new.token, Claim::AsCopy { first: new.first })?;

@@ -1,8 +1,8 @@
 //! The ledger of a fleet: the transactions of the protocol, in etcd.
 //!
-//! `client` calls its JSON gateway, `wire` is the form of that, `keys` what is kept and how it is named, `rows` the
-//! values. Every read is one linearizable transaction, and every write one that compares what it was derived from, so
-//! each sees one state and changes that state or nothing.
+//! `client` calls etcd's JSON gateway, and `wire` has the gateway's messages. `keys` lists the ledger's keys, and `rows`
+//! their values. Every read is one linearizable transaction. Every write is a transaction that compares the keys that it
+//! was derived from, so it either changes the state that it has read or does nothing.
 
 mod acknowledgements;
 mod client;
@@ -53,52 +53,52 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::scope::{Generation, Mode, Scope};
 
-/// A ledger below a prefix of etcd.
+/// The ledger of a fleet, stored under one key prefix in etcd.
 #[derive(Debug)]
 pub struct EtcdLedger {
     client: Client,
     keys: Keys,
     name: String,
     kept: HistoryLimits,
-    /// Which ledger it was when it was first read: a prefix that was emptied, or restored, is another.
+    /// The ledger's UUID at the first read. If it changes, the prefix was emptied or replaced, and is refused.
     ledger_id: OnceLock<Uuid>,
-    /// Those of the storages that registered through this.
+    /// The sessions of the storages that this process has registered.
     sessions: Mutex<BTreeMap<Uuid, Session>>,
-    /// The members, as of a revision of `mver`.
+    /// A cache of the members, with the revision of the key `mver` at which they were read.
     members: Mutex<Option<(Int, Arc<Members>)>>,
     host: String,
-    /// The directory of the daemon's store. `None` in a ledger that belongs to no daemon, as is `lock`.
+    /// The directory of the daemon's store. This and `lock` are `None` if the ledger is not used by a daemon.
     store_path: Option<String>,
-    /// The boot, device and inode of the store's ledger file, which only one process can have open.
+    /// The boot ID, device and inode of the store's ledger file, which only one process can have locked.
     lock: Option<String>,
-    /// Held while a session is renewed.
+    /// Locked while a session is renewed.
     renewing: Mutex<()>,
-    /// How the storages that registered through this stood when they were last asked about, and what has changed if that has.
+    /// The last polled progress of each storage in `sessions`, with comparisons that succeed while it is still current.
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
     /// The latest removals from before the daemon's store joined, as of its first poll, until they are taken.
     before_joining: OnceLock<Mutex<Applied>>,
-    /// The tenants that the daemon has last compared with etcd, for which identity, and when.
+    /// The list of tenants that the daemon last compared with etcd, with the storage's identity and the time.
     recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>, Instant)>>,
-    /// How many take part, as last counted.
+    /// The number of members, as last counted.
     size: AtomicUsize,
-    /// What is complete could not be noted last time.
+    /// Whether recording the complete requests has failed. The next poll then tries again.
     unsettled: AtomicBool,
-    /// How many are there of those who take part, as last counted.
+    /// The numbers of present and absent members, as last counted.
     census: Mutex<Option<Census>>,
-    /// Why nothing can be recorded.
+    /// The ongoing failure to write to etcd, if any.
     recording: Lasting,
-    /// There are others' keys below the prefix, and a word was said of it.
+    /// Whether a foreign key was seen below the prefix since the last count, and whether one was ever logged.
     has_strangers: AtomicBool,
     has_warned: AtomicBool,
-    /// What an operator should change though all goes on.
+    /// A warning for the operator that another fleet's prefix overlaps this one.
     advice: Mutex<Option<String>>,
 }
 
 impl EtcdLedger {
-    /// The ledger that these settings lead to. Nothing is asked of etcd yet.
+    /// Creates a handle on the ledger that these settings name, without contacting etcd.
     ///
     /// # Errors
-    /// What reading the certificates says.
+    /// The errors of reading the certificates.
     pub fn new(settings: &EtcdSettings) -> Result<EtcdLedger> {
         Ok(EtcdLedger {
             client: Client::new(settings)?,
@@ -227,7 +227,7 @@ impl Ledger for EtcdLedger {
         self.end_session(storage);
     }
 
-    /// For a status, which does not wait for a cluster that is known to be silent.
+    /// Fails at once if etcd is known to be unreachable, because the status calls this and must not wait.
     fn highest(&self) -> Result<Generation> {
         self.client.require_answering()?;
         let [seq] = self.read_keys([&self.keys.seq()])?;
@@ -244,7 +244,7 @@ impl Ledger for EtcdLedger {
 }
 
 #[cfg(any(test, feature = "fuzzing"))]
-/// (fuzzing) The body of an answer, as each of those that it may be.
+/// A fuzz target: parses `bytes` as each type of response, and its values as each type of row.
 pub(super) fn fuzz(bytes: &[u8]) {
     use wire::{Authenticated, Granted, RangeResponse, Refusal, Renewed, TxnAnswer, Version};
     drop(serde_json::from_slice::<serde_json::Value>(bytes).map(|answer| Refusal::of(&answer)));

@@ -1,7 +1,7 @@
-//! Other fleets, and others' keys, below the prefix of a ledger or around it.
+//! Detects other fleets whose prefix overlaps this ledger's, and foreign keys below the prefix.
 //!
-//! Two ledgers whose prefixes are one within the other find the other's keys among their own. None is begun so; where one was, each
-//! passes over what it has not written, and says what to do.
+//! If one ledger's prefix lies within another's, their keys are mixed. So such a ledger is never created. If an older
+//! version has created one, each ledger ignores the keys that are not its own, and advises the operator to move one fleet.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use crate::config::limits;
 use crate::error::{Kind, Result, invalid};
 
 impl EtcdLedger {
-    /// Refuses to begin a ledger where it would be within another one, or around it.
+    /// Refuses to create a ledger whose prefix would lie within another ledger's prefix, or contain it.
     pub(super) fn require_own_place(&self) -> Result<()> {
         let other = match self.fleet_around()? {
             Some(around) => Some(around),
@@ -35,7 +35,7 @@ impl EtcdLedger {
         )))
     }
 
-    /// Looks whether this ledger was begun so all the same, by an older version.
+    /// Checks whether an older version has created a ledger with an overlapping prefix, and updates the advice.
     pub(super) fn look_for_neighbours(&self) -> Result<()> {
         let within = KINDS.iter().map(|kind| (*kind).to_owned()).collect();
         let other = match self.fleet_within(within)? {
@@ -58,7 +58,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Notes a key below the prefix that this ledger has not written: it is nobody's who takes part.
+    /// Notes that a foreign key was found below the prefix and is ignored. Only the first such key is logged.
     pub(super) fn pass_over(&self, entry: &KeyValue) {
         self.has_strangers.store(true, Ordering::Relaxed);
         if !self.has_warned.swap(true, Ordering::Relaxed) {
@@ -70,7 +70,7 @@ impl EtcdLedger {
         }
     }
 
-    /// The prefix of a fleet that this one would be within. Who may not look there is told of none.
+    /// The prefix of a fleet that contains this ledger's prefix. Prefixes that the etcd user may not read are skipped.
     fn fleet_around(&self) -> Result<Option<String>> {
         let prefix = self.keys.prefix();
         for (end, _) in prefix.match_indices('/') {
@@ -86,7 +86,7 @@ impl EtcdLedger {
         Ok(None)
     }
 
-    /// The prefix of a fleet at one of these places below the own prefix.
+    /// The prefix of a fleet that lies at one of `places`, which are paths below this ledger's prefix.
     fn fleet_within(&self, places: BTreeSet<String>) -> Result<Option<String>> {
         let places: Vec<String> =
             places.into_iter().map(|place| format!("{}/{place}", self.keys.prefix())).collect();
@@ -102,7 +102,7 @@ impl EtcdLedger {
         Ok(None)
     }
 
-    /// How people call the fleet of another prefix in this etcd.
+    /// The URL of the fleet at another prefix of the same etcd, for messages.
     fn name_of(&self, prefix: &str) -> String {
         let endpoints = self.name.strip_suffix(self.keys.prefix()).unwrap_or_default();
         format!("{endpoints}{prefix}")
@@ -113,7 +113,7 @@ fn is_ledger_id(entry: &KeyValue) -> bool {
     std::str::from_utf8(&entry.value.0).is_ok_and(|text| Uuid::parse_str(text).is_ok())
 }
 
-/// Every place in which a key is: of `a/b/c` these are `a` and `a/b`.
+/// The ancestors of a key: for `a/b/c` these are `a` and `a/b`.
 fn directories(key: &str) -> impl Iterator<Item = String> + '_ {
     key.match_indices('/').map(|(end, _)| key[..end].to_owned())
 }

@@ -11,7 +11,7 @@ use crate::scope::{Generation, Scope};
 
 /// A fleet's removals at one moment.
 pub(crate) struct FleetRemovals {
-    /// The highest generation and the baseline's row, one of which changes with the rest.
+    /// The highest generation and the baseline's row. Whenever another field changes, one of these two does too.
     version: (Generation, Option<BaselineRow>),
     /// Each scope's latest removal.
     pub(crate) removed: Applied,

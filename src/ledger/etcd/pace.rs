@@ -1,7 +1,7 @@
-//! How often a daemon asks, so that all of a fleet together ask no more than a cluster answers with ease; and what has it
-//! ask at once.
+//! How often a daemon calls etcd. The intervals grow with the fleet, so that the load on etcd stays bounded. In a small
+//! fleet, a watch also wakes the daemon at once for a new request.
 //!
-//! benches/results/scripts.md has what that costs a cluster of three.
+//! benches/results/scripts.md has the measured load on a cluster of three members.
 //!
 //! Up to 400 hosts, a daemon polls every 2 s, renews its lease every 10 s and writes a heartbeat every 60 s.
 //! With 1,000 hosts it polls every 5 s. With 10,000 hosts, the three intervals are 50 s, 100 s and 500 s.
@@ -16,19 +16,19 @@ use super::EtcdLedger;
 use crate::config::limits;
 use crate::error::Result;
 
-/// Intervals of one daemon.
+/// The intervals between one daemon's periodic calls to etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pace {
-    /// Between two looks at what is pending.
+    /// The time between two polls for pending removals.
     pub(super) poll: Duration,
-    /// Between two renewals of the lease, which lasts three of them.
+    /// The time between two renewals of the lease. The lease lasts three times as long.
     pub(super) renew: Duration,
-    /// Between two notes that the daemon runs, which outlast the lease.
+    /// The time between two heartbeats (writes of the key `seen`), which outlast the lease.
     pub(super) note: Duration,
 }
 
 impl Pace {
-    /// The pace in a fleet of so many: each interval is the shortest one, or as long as all together may take.
+    /// The pace for a fleet of `size` members: the shortest intervals that keep the whole fleet within the rate limits.
     fn of(size: usize) -> Pace {
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let shared =
@@ -40,14 +40,14 @@ impl Pace {
         }
     }
 
-    /// The same, between three quarters and five: daemons that were started together do not go on asking together.
+    /// Scales the intervals by a factor from 0.75 to 1.25, so that daemons which started together drift apart.
     fn spread(self, random: u8) -> Pace {
         let by = |interval: Duration| interval.mul_f64(0.75 + f64::from(random) / 510.0);
         Pace { poll: by(self.poll), renew: by(self.renew), note: by(self.note) }
     }
 
-    /// The age at which a lease has surely been renewed, if its daemon runs: that looks with each poll whether it is
-    /// time, and may be slow.
+    /// The age by which a running daemon has surely renewed its lease. The daemon checks only once per poll whether a
+    /// renewal is due, and may be slow.
     pub(super) fn latest_renewal(self) -> Duration {
         let last = self.spread(u8::MAX);
         last.renew + last.poll + Duration::from_secs(3)
@@ -55,31 +55,31 @@ impl Pace {
 }
 
 impl EtcdLedger {
-    /// The intervals from now to the next time.
+    /// The current intervals, with fresh random jitter.
     pub(super) fn pace(&self) -> Pace {
         self.even_pace().spread(Uuid::new_v4().as_bytes()[0])
     }
 
-    /// The intervals in the middle of those that daemons use.
+    /// The current intervals, without jitter.
     pub(super) fn even_pace(&self) -> Pace {
         Pace::of(self.size.load(Ordering::Relaxed))
     }
 
-    /// How long after its death a daemon is absent in the census: its lease, and the time to the next count.
+    /// The longest time from a daemon's death until the census shows it as absent: its lease, plus the time to a count.
     pub(crate) fn time_to_count_as_absent(&self) -> Duration {
         let pace = self.even_pace();
         3 * pace.renew + pace.latest_renewal()
     }
 
-    /// Tells when a request was made or is complete, for a while. In a large fleet nobody watches: a member of etcd would
-    /// keep a stream for each, and all would ask at once.
+    /// Calls `heard` whenever a request is submitted or completed, for up to [`limits::ETCD_WATCH`]. In a large fleet it
+    /// only sleeps, because etcd would need a stream for each daemon, and all would poll at once.
     pub(super) fn watch_requests(&self, heard: &dyn Fn()) -> Result<()> {
         let size = self.size.load(Ordering::Relaxed);
         if size > limits::ETCD_WATCHERS {
             std::thread::sleep(limits::ETCD_WATCH);
             return Ok(());
         }
-        // As many as may ask in a second do so in each.
+        // Delay the wake-up by a random time, so that the fleet's polls stay within the rate limit.
         let most =
             Duration::from_secs(1) * u32::try_from(size).unwrap_or(u32::MAX) / limits::ETCD_POLLS_A_SECOND;
         let later = most.mul_f64(f64::from(Uuid::new_v4().as_bytes()[0]) / 256.0);

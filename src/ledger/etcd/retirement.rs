@@ -22,7 +22,7 @@ use crate::ledger::rules::Member;
 use crate::scope::{Generation, Scope};
 
 impl EtcdLedger {
-    /// Retires a storage; with `must_be_absent` not one whose daemon runs, also if that has come up just now.
+    /// Retires a storage. With `must_be_absent`, it fails if the storage's daemon runs, even if that has only just started.
     pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
         let mine = self.keys.storage(storage);
         let gone = self.keys.retired(storage);
@@ -42,7 +42,7 @@ impl EtcdLedger {
                 return Err(runs(storage, &host));
             }
             let seen_ms = seen.one().map(rows::milliseconds).transpose()?.unwrap_or(registered_ms);
-            // What was asked for until now waits for it no more; of what comes it is no target.
+            // The requests up to `last` stop waiting for this storage, and it is not a target of later ones.
             let last = rows::number(&highest)?;
             let retired_ms = now_ms();
             let row = RetiredRow { token, first, last, host, registered_ms, seen_ms, retired_ms };
@@ -74,7 +74,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// What the rules know of a storage with these rows. One that has neither may have been retired long ago.
+    /// A storage's registration, from its `storage` and `retired` keys. If it has neither, its `gone` key is read.
     pub(super) fn member(
         &self,
         storage: Uuid,
@@ -93,7 +93,7 @@ impl EtcdLedger {
         let standing = self.recorded_standing(storage)?;
         let mut open = self.open_requests()?;
         open.retain(|generation, scope| !standing.acked.covers(scope, *generation));
-        // A copy may owe a request that is complete.
+        // A copy of a store may owe a request that is complete, and so no longer open.
         let missed = open.into_keys().chain(standing.pending.iter().map(|pending| pending.generation));
         Ok(missed.min().map_or(standing.highest, |first| Generation(first.0.saturating_sub(1))))
     }
@@ -102,8 +102,8 @@ impl EtcdLedger {
         vec![Op::DeleteRange(self.keys.all(&format!("has/{storage}"))), Op::delete(&self.keys.left(storage))]
     }
 
-    /// Deletes the acknowledgements that a retired storage's global one includes. An older release has left its
-    /// holdings too.
+    /// Deletes those acknowledgements of a retired storage that its global one covers. Also deletes its `has` and `left`
+    /// keys, which remain if an older release retired it.
     fn trim_retired(&self, storage: Uuid) -> Result<()> {
         let [acked] = self.read([self.keys.acks_of(storage)])?;
         let acked = self.marks(&acked)?.remove(&storage).unwrap_or_default();
@@ -144,8 +144,8 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Refuses a storage whose daemon runs. One that has died without a word has its lease for a while, and does not renew it: that is
-    /// waited for, where it does not take long. The revision of what it has left behind.
+    /// Fails if the storage's daemon runs. A crashed daemon keeps its lease for a while, so this waits until a renewal is
+    /// overdue, or fails if that would take too long. Returns the revision of the dead daemon's session, or 0.
     fn require_absent(&self, storage: Uuid) -> Result<Int> {
         let takes_long =
             self.even_pace().latest_renewal().as_secs().cast_signed() > limits::ETCD_ABSENCE_SECONDS;
@@ -158,7 +158,7 @@ impl EtcdLedger {
     }
 }
 
-/// Who runs is not forgotten by mistake.
+/// The error that keeps an operator from retiring a storage whose daemon is running.
 fn runs(storage: Uuid, host: &str) -> Error {
     Error::new(
         Kind::Busy,

@@ -12,7 +12,7 @@ use crate::ledger::local::now_ms;
 use crate::ledger::markers::Applied;
 
 impl EtcdLedger {
-    /// Every store that takes part or did, with what it has acknowledged.
+    /// Every current or retired store of the fleet, with its watermarks.
     pub(crate) fn roster_with_watermarks(&self) -> Result<Vec<RosterEntry>> {
         let mut roster = self.roster()?;
         let [acked] = self.read_parts(["ack"])?;
@@ -23,7 +23,7 @@ impl EtcdLedger {
         Ok(roster)
     }
 
-    /// Every store that takes part or did. `acked` is left empty, since it takes a key for each tenant.
+    /// Every current or retired store of the fleet. `acked` is left empty, since it would take a key for each tenant.
     pub(crate) fn roster(&self) -> Result<Vec<RosterEntry>> {
         let [storages, retired, sessions, seen] =
             self.read_parts(["storage", "retired", "session", "seen"])?;
@@ -49,7 +49,7 @@ impl EtcdLedger {
         let mut roster = Vec::new();
         for (storage, row) in &members {
             let is_here = here.contains(storage);
-            // Not the latest of the two: a clock that was once ahead would hide for how long nobody was heard.
+            // Prefer `seen` even if it is earlier: a clock that was ahead at the registration would hide a long absence.
             let seen_ms = last.remove(storage).unwrap_or(row.registered_ms);
             let status = StorageStatus {
                 storage: *storage,

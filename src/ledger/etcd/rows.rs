@@ -1,7 +1,7 @@
-//! The records that are kept in etcd, and the requests that they make together. Pure.
+//! The values of the ledger's keys in etcd, and how a request's state is derived from them.
 //!
-//! Whom a request is for, and who has done it, is written nowhere: it follows from when each storage joined and left and
-//! from what it acknowledged, which are one small key each. So a request costs the same in a fleet of ten thousand.
+//! A request's targets and acknowledgements are not stored with it. They follow from when each storage joined and left, and
+//! from its watermarks, which are one small key each. So a request has the same size in a fleet of ten thousand.
 
 use std::collections::BTreeMap;
 
@@ -19,15 +19,15 @@ use crate::ledger::row;
 use crate::ledger::rules::{Floor, Member};
 use crate::scope::{Generation, Mode, Scope};
 
-/// A member.
+/// The value of `storage/{id}`: a member's registration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StorageRow {
     pub(super) token: Token,
-    /// The highest generation when it joined: it is a target of what came after.
+    /// The highest generation when the storage joined. It is a target of all later requests.
     pub(super) first: Generation,
     pub(super) host: String,
     pub(super) registered_ms: u64,
-    /// Up to where an operator had vouched for the ledger when it registered.
+    /// The generation that the last `fencefs bump` had moved the ledger to when the storage registered.
     #[serde(default)]
     pub(super) bumped: Generation,
     /// The store's directory on its host. Daemons up to 0.5.0 do not write it.
@@ -44,7 +44,7 @@ pub(super) struct BaselineRow {
     pub(super) mark: Uuid,
 }
 
-/// What the rows of a member and of a retired storage both say about its last start.
+/// The fields that `StorageRow` and `RetiredRow` share, which describe the storage's last registration.
 #[derive(Debug, Deserialize)]
 pub(super) struct Registration {
     pub(super) token: Token,
@@ -55,12 +55,12 @@ pub(super) struct Registration {
     pub(super) revision: super::wire::Int,
 }
 
-/// One that was forgotten.
+/// The value of `retired/{id}`: a storage that an operator has retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RetiredRow {
     pub(super) token: Token,
     pub(super) first: Generation,
-    /// The highest generation when it left: it is a target of nothing after it.
+    /// The highest generation when the storage was retired. It is not a target of later requests.
     pub(super) last: Generation,
     pub(super) host: String,
     #[serde(default)]
@@ -71,18 +71,18 @@ pub(super) struct RetiredRow {
     pub(super) retired_ms: u64,
 }
 
-/// An operator's word that the ledger counts as it is, though it went backwards.
+/// The value of `bump`: an operator has accepted, with `fencefs bump`, a ledger that went backwards.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BumpRow {
-    /// The highest generation that it had.
+    /// The ledger's highest generation before the bump.
     pub(super) from: Generation,
-    /// The one that it goes on after.
+    /// The ledger's highest generation after the bump.
     pub(super) to: Generation,
     pub(super) host: String,
     pub(super) bumped_ms: u64,
 }
 
-/// A member's running daemon.
+/// The value of `session/{id}`: a member's running daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionRow {
     pub(super) token: Token,
@@ -92,34 +92,34 @@ pub(super) struct SessionRow {
     pub(super) lock: Option<String>,
 }
 
-/// A request as it was made, or what is left of it.
+/// The value of `req/{gen}` or `past/{gen}`: a request as it was submitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RequestRow {
     pub(super) scope: String,
     pub(super) tenant: Option<String>,
     pub(super) mode: Mode,
     pub(super) id: Option<String>,
-    /// Tells the submission that made it from every other: an answer may be lost.
+    /// The request's mark: a random ID by which its submitter finds it if the reply is lost.
     pub(super) nonce: Uuid,
     pub(super) submitted_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) completed_ms: Option<u64>,
 }
 
-/// That a request is complete.
+/// The value of `done/{gen}`, which records that a request is complete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DoneRow {
     pub(super) completed_ms: u64,
 }
 
-/// How a request failed so far.
+/// The value of `fail/{gen}`: the failed attempts to apply a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FailRow {
     pub(super) attempts: u64,
     /// The host of the last failed attempt.
     #[serde(default)]
     pub(super) host: String,
-    /// Whose it was: with its acknowledgement it is over.
+    /// The storage of the last failed attempt. The failure is no longer reported once that storage has acknowledged.
     #[serde(default)]
     pub(super) storage: Option<Uuid>,
     #[serde(default)]
@@ -146,7 +146,7 @@ impl RequestRow {
         })
     }
 
-    /// The request without its targets: complete where it says so.
+    /// Converts the row to a request without targets, which is complete only if the row has `completed_ms`.
     pub(super) fn request(&self, generation: Generation) -> Result<Request> {
         let scope = self.scope()?;
         let id = self.id.clone();
@@ -156,9 +156,9 @@ impl RequestRow {
     }
 }
 
-/// The value of a key as a record.
+/// Parses a key's value as JSON.
 pub(super) fn record<T: serde::de::DeserializeOwned>(entry: &KeyValue) -> Result<T> {
-    // Of the storage's own ledger it would be the disk's doing.
+    // Replace the error, since `from_text` returns one that would blame the store's disk.
     row::from_text(&text(entry)?).map_err(|e| corrupt(format!("{}: {e}", shown(entry))))
 }
 
@@ -171,7 +171,7 @@ fn shown(entry: &KeyValue) -> String {
     String::from_utf8_lossy(&entry.key.0).into_owned()
 }
 
-/// The number that a key holds; 0 where there is none.
+/// Parses a key's value as a generation. A missing key counts as 0.
 pub(super) fn number(found: &RangeResponse) -> Result<Generation> {
     found.one().map_or(Ok(Generation(0)), |entry| {
         keys::to_number(&entry.value.0)
@@ -179,12 +179,12 @@ pub(super) fn number(found: &RangeResponse) -> Result<Generation> {
     })
 }
 
-/// A time as it is kept.
+/// Parses a key's value as a time in milliseconds since 1970.
 pub(super) fn milliseconds(entry: &KeyValue) -> Result<u64> {
     text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", shown(entry))))
 }
 
-/// Up to where an operator has vouched for the ledger.
+/// The generation that the last bump moved the ledger to, from the key `bump`. It is 0 if there was no bump.
 pub(super) fn bumped(found: &RangeResponse) -> Result<Generation> {
     found.one().map_or(Ok(Generation(0)), |entry| Ok(record::<BumpRow>(entry)?.to))
 }
@@ -194,7 +194,7 @@ pub(super) fn baseline(found: &RangeResponse) -> Result<Option<BaselineRow>> {
     found.one().map(record).transpose()
 }
 
-/// Highest generations requested, and the mark of the highest, as they are kept.
+/// Encodes the value of a `floor` key: the physical and the logical generation, and the mark of the latest request.
 pub(super) fn floor_text(floor: Floor, mark: Uuid) -> String {
     format!("{} {} {mark}", keys::number(floor.physical), keys::number(floor.logical))
 }
@@ -212,7 +212,7 @@ pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
     floor.ok_or_else(|| corrupt(format!("{} does not hold two numbers and a UUID", shown(entry))))
 }
 
-/// What the rules know of a storage.
+/// A storage's registration, from its `storage` and `retired` keys.
 pub(super) fn member(storage: &RangeResponse, retired: &RangeResponse) -> Result<Option<Member>> {
     if let Some(entry) = retired.one() {
         let token = record::<RetiredRow>(entry)?.token;
@@ -222,14 +222,14 @@ pub(super) fn member(storage: &RangeResponse, retired: &RangeResponse) -> Result
     Ok(Some(Member { token: record::<StorageRow>(entry)?.token, retired: false }))
 }
 
-/// When a storage joined, and left.
+/// The ledger's highest generation when a storage joined, and when it was retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stay {
     first: Generation,
     last: Option<Generation>,
 }
 
-/// Everybody who is, or was, a target.
+/// Every current or retired storage, with the generations that it is a target of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Members(BTreeMap<Uuid, Stay>);
 
@@ -262,7 +262,7 @@ impl Members {
     }
 }
 
-/// A request as it is kept: in up to three places.
+/// The stored parts of a request: the values of its `req`, `done` and `fail` keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Made {
     pub(super) generation: Generation,
@@ -271,7 +271,7 @@ pub(super) struct Made {
     pub(super) failed: Option<FailRow>,
 }
 
-/// A request with what has become of it. Of one that is complete the marks of those who were forgotten are enough.
+/// Derives a request's targets and state. For a complete request, `marks` needs only the retired storages' watermarks.
 pub(super) fn assemble(made: Made, members: &Members, marks: &BTreeMap<Uuid, Applied>) -> Result<Request> {
     let Made { generation, row, done, failed } = made;
     let mut request = row.request(generation)?;
@@ -351,7 +351,7 @@ mod tests {
         marks.insert(id(2), mark(5));
         let whole = assemble(made.clone(), &members, &marks).unwrap();
         assert_eq!((whole.state, whole.last_error, whole.failed_attempts), (RequestState::Complete, None, 2));
-        // Complete, it needs the marks of nobody but those who are gone.
+        // A complete request needs only the watermarks of the retired storages.
         let made = Made { done: Some(DoneRow { completed_ms: 9 }), ..made };
         let whole = assemble(made, &members, &[(id(3), mark(4))].into()).unwrap();
         assert_eq!((whole.acked, whole.retired), (vec![id(1), id(2), id(3)], vec![]));

@@ -1,7 +1,7 @@
-//! Requests are made, and the oldest of those that are complete dropped.
+//! Records new requests in etcd, and drops the oldest complete ones.
 //!
-//! Each submission of a request carries a token of its own. If the ledger's reply is lost, the submitter can
-//! find its request by that token, even if the user gave no `--id`.
+//! Each submission of a request carries a random nonce, the request's *mark*. If etcd's reply is lost, the submitter can
+//! find its request by that nonce, even if the user gave no `--id`.
 
 use uuid::Uuid;
 
@@ -18,15 +18,15 @@ use crate::ledger::rules;
 use crate::scope::{Generation, Mode, Scope};
 
 impl EtcdLedger {
-    /// One compare-and-swap: of the sequence, so that each generation is given once; of the members, so that its targets
-    /// are exactly those who registered; of the id, so that it stands for one request.
+    /// Submits a request in one compare-and-swap. It compares `seq`, so that each generation is assigned once; `mver`, so
+    /// that the targets are exactly the registered storages; and the id's key, so that an id names one request.
     pub(super) fn make(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
         rules::check_id(id)?;
         self.begun()?;
         let nonce = Uuid::new_v4();
         let mut tried: Option<Generation> = None;
         let submitted = self.until_committed(|| {
-            // A commit that seemed to fail may have been this very request, sent twice.
+            // The last commit may have succeeded although it seemed to fail, if the client sent it twice.
             if let Some(generation) = tried
                 && self.has_mark(generation, nonce)?
             {
@@ -50,7 +50,7 @@ impl EtcdLedger {
             let mut compare = vec![
                 Compare::unchanged(&self.keys.seq(), seq.revision()),
                 Compare::unchanged(&self.keys.mver(), mver.revision()),
-                // Raised together with the sequence; compared in case somebody edits by hand.
+                // A floor changes only together with `seq`. This comparison guards against edits by hand.
                 Compare::unchanged(&self.keys.floor(scope), floor.revision()),
             ];
             let (mut raised, _) = floor.one().map(rows::to_floor).transpose()?.unwrap_or_default();
@@ -95,11 +95,11 @@ impl EtcdLedger {
         })
     }
 
-    /// An operator's word that a ledger which went backwards counts as it is: its numbers go on above all that any storage
-    /// can know of what it lost.
+    /// Accepts a ledger that went backwards (`fencefs bump`), by moving its sequence above every generation that it can
+    /// have lost. Returns the highest generation before and after.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] where there is no ledger.
+    /// [`Kind::NotFound`] if there is no ledger at the prefix.
     pub fn bump(&self) -> Result<(Generation, Generation)> {
         let seq_key = self.keys.seq();
         let bump_key = self.keys.bump();
@@ -120,8 +120,8 @@ impl EtcdLedger {
         })
     }
 
-    /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all. Where
-    /// another host does the same at the same time, one of the two does it.
+    /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all. If two
+    /// hosts try this at the same time, only one commits.
     fn drop_oldest(&self) -> Result<()> {
         let oldest = self.beyond("done", self.kept.requests)?;
         if !oldest.is_empty() {
@@ -165,7 +165,7 @@ impl EtcdLedger {
         self.commit(compare, change).map(drop)
     }
 
-    /// The oldest of a kind, where there are more than should be.
+    /// The oldest keys of a kind that exceed the limit `most`, but no more than [`limits::DROPPED_AT_ONCE`].
     fn beyond(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
         let [found] = self.read([self.keys.all(kind).first(limits::DROPPED_AT_ONCE)])?;
         let all = u64::try_from(found.count.0).unwrap_or(0);

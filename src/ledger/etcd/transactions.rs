@@ -1,4 +1,4 @@
-//! Reading one state, and changing it if it is still that one.
+//! Linearizable reads of etcd, and commits that succeed only if what was read is unchanged.
 
 use std::time::{Duration, Instant};
 
@@ -13,24 +13,24 @@ use crate::error::{Error, Kind, Result};
 const TXN: &str = "/v3/kv/txn";
 
 impl EtcdLedger {
-    /// What these ranges hold, all at one moment: linearizable, never a stale member's word.
+    /// Reads these ranges in one linearizable transaction, so that a stale etcd member cannot answer.
     pub(super) fn read<const N: usize>(&self, ranges: [Range; N]) -> Result<[RangeResponse; N]> {
         let found = self.read_all(ranges.into())?;
         found.try_into().map_err(|_| corrupt("etcd returned the wrong number of results"))
     }
 
-    /// The same of single keys.
+    /// Like [`Self::read`], for single keys.
     pub(super) fn read_keys<const N: usize>(&self, keys: [&str; N]) -> Result<[RangeResponse; N]> {
         self.read(keys.map(Range::one))
     }
 
-    /// The same of any number of ranges, of which etcd takes [`limits::ETCD_QUESTIONS`] at once.
+    /// Like [`Self::read`], for a list of at most [`limits::ETCD_QUESTIONS`] ranges.
     pub(super) fn read_all(&self, ranges: Vec<Range>) -> Result<Vec<RangeResponse>> {
         let found = self.ask(Vec::new(), ranges)?;
         found.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))
     }
 
-    /// The same, unless everything is as it was when these comparisons were made: then nothing.
+    /// Like [`Self::read`], but returns `None` if `same` is not empty and all its comparisons succeed.
     pub(super) fn read_unless<const N: usize>(
         &self,
         same: Vec<Compare>,
@@ -65,9 +65,9 @@ impl EtcdLedger {
         Ok((!is_same).then_some(found))
     }
 
-    /// Every key of these kinds, in parts: all of a large fleet is more than one answer can bring in its time. Not of one
-    /// moment: what is written meanwhile may be seen or not. Acknowledgements only advance, and who is gone from among
-    /// the members was forgotten: so what is complete by it, of requests that were read before, is complete.
+    /// Reads every key of these kinds in pages, since a large fleet's keys do not fit in one timely response. The result is
+    /// not a snapshot. But watermarks only rise, and a member vanishes only by retirement. So if the result shows a request
+    /// that was read earlier as complete, that request is complete.
     pub(super) fn read_parts<const N: usize>(&self, kinds: [&str; N]) -> Result<[RangeResponse; N]> {
         let part = |kind: &str| self.keys.all(kind).first(limits::ETCD_PART);
         let mut whole: [RangeResponse; N] = std::array::from_fn(|_| RangeResponse::default());
@@ -88,13 +88,13 @@ impl EtcdLedger {
         Ok(whole)
     }
 
-    /// Does all of `success` if `compare` holds and the ledger is still the same one; whether it did.
+    /// Commits `success` if all of `compare` succeeds and the ledger's ID is unchanged. Returns whether it committed.
     pub(super) fn commit(&self, mut compare: Vec<Compare>, success: Vec<Op>) -> Result<bool> {
         let id = self.known_ledger()?;
         compare.push(Compare::holds(&self.keys.ledger_id(), &id.to_string()));
         let asked = self.client.call(TXN, &Txn { compare, success, ..Txn::default() });
         let answer: Result<TxnAnswer> = asked.map_err(Error::from);
-        // What was compared in vain was not tried; and whether etcd answers at all, whoever asks it finds out more often.
+        // A failed comparison says nothing about whether etcd takes writes, and the polls report an unreachable etcd.
         let says = match &answer {
             Ok(answer) => answer.succeeded,
             Err(e) => e.kind() != Kind::Unreachable,
@@ -105,7 +105,7 @@ impl EtcdLedger {
         Ok(answer?.succeeded)
     }
 
-    /// Repeats what reads and commits until its commit was not overtaken by another's.
+    /// Repeats `attempt` while it returns `None`, which means that its commit lost a race, up to a time limit.
     pub(super) fn until_committed<T>(&self, mut attempt: impl FnMut() -> Result<Option<T>>) -> Result<T> {
         let began = Instant::now();
         let mut pause = Duration::from_millis(1);
@@ -119,13 +119,13 @@ impl EtcdLedger {
                     format!("{}: too many concurrent changes to the ledger; try again", self.name),
                 ));
             }
-            // Of random length, or those who met would meet again.
+            // The pause is random, so that the same writers do not collide again.
             std::thread::sleep(pause.mul_f64(f64::from(Uuid::new_v4().as_bytes()[0]) / 256.0));
             pause = (2 * pause).min(limits::ETCD_FIRST_PAUSE * 4);
         }
     }
 
-    /// The identity of the ledger, which is begun here if there is none.
+    /// Returns the ledger's ID, and first creates the ledger if the prefix has none.
     pub(super) fn begun(&self) -> Result<Uuid> {
         self.until_committed(|| {
             let [] = self.read([])?;
@@ -148,8 +148,8 @@ impl EtcdLedger {
         self.ledger_id.get().copied().map_or_else(|| self.begun(), Ok)
     }
 
-    /// Refuses an answer of another ledger than the one that was known as it was asked: another thread may have begun the
-    /// ledger since, of which the answer cannot tell.
+    /// Fails if the ledger ID in a response differs from `knew`, the ID that was known before the call. The current ID
+    /// cannot serve for this, because another thread may have created the ledger after etcd answered.
     fn require_same_ledger(&self, knew: Option<Uuid>, found: &RangeResponse) -> Result<()> {
         let id = found.one().map(|entry| {
             let text = std::str::from_utf8(&entry.value.0).ok();
@@ -177,19 +177,19 @@ use crate::scope::{Generation, Scope};
 
 #[cfg(test)]
 impl EtcdLedger {
-    /// What an operator does who clears the prefix.
+    /// Deletes every key below the prefix, as an operator might.
     pub(in super::super) fn empty_for_a_test(&self) {
         let txn = Txn { success: vec![Op::DeleteRange(self.keys.everything())], ..Txn::default() };
         self.client.call::<TxnAnswer>(TXN, &txn).unwrap();
     }
 
-    /// An acknowledgement by one who dies before he looks who else has.
+    /// Writes an acknowledgement without recording any completion, like a daemon that dies between the two.
     pub(super) fn mark_for_a_test(&self, storage: Uuid, scope: &Scope, generation: Generation) {
         let put = Op::put(&self.keys.ack(storage, scope), super::keys::number(generation));
         assert!(self.commit(Vec::new(), vec![put]).unwrap());
     }
 
-    /// A backup.
+    /// Returns every key and value below the prefix, as a backup.
     pub(crate) fn dump_for_a_test(&self) -> Vec<(String, String)> {
         let [found] = self.read([self.keys.everything()]).unwrap();
         let text = |bytes: &super::wire::Bytes| String::from_utf8(bytes.0.clone()).unwrap();
@@ -206,7 +206,7 @@ impl EtcdLedger {
         kinds
     }
 
-    /// And its return.
+    /// Replaces all keys below the prefix with a backup from [`Self::dump_for_a_test`].
     pub(crate) fn restore_for_a_test(&self, backup: &[(String, String)]) {
         self.empty_for_a_test();
         let success = backup.iter().map(|(key, value)| Op::put(key, value.as_str())).collect();

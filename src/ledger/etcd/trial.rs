@@ -1,4 +1,4 @@
-//! Whether a storage that takes part could be started anew now: asked while its daemon still runs.
+//! Tests, while a storage's daemon still runs, whether a new daemon could use the fleet's ledger.
 
 use uuid::Uuid;
 
@@ -7,11 +7,10 @@ use super::wire::Compare;
 use crate::error::{Error, Kind, Result};
 
 impl EtcdLedger {
-    /// Reads and writes as a start does, and changes nothing but when the storage was last known to run, which it does.
+    /// Tests that etcd allows the reads and writes of a start. It changes only the heartbeat of the running storage.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] where this is another ledger than the one that the storage takes part in; what etcd says: that it is full, or
-    /// lets nobody in.
+    /// [`Kind::NotFound`] if the storage is no member of this ledger; etcd's errors, as when it is full or denies access.
     pub fn try_out(&self, storage: Uuid) -> Result<()> {
         let mine = self.keys.storage(storage);
         let [found] = self.read_keys([&mine])?;
@@ -19,7 +18,7 @@ impl EtcdLedger {
             let why = format!("storage {storage} is not a member of the ledger {}", self.name);
             return Err(Error::new(Kind::NotFound, why));
         }
-        // Where the storage was registered again in between, that was written as well.
+        // The comparison fails if the storage has just registered again, which also proves that etcd takes writes.
         self.commit(vec![Compare::unchanged(&mine, found.revision())], vec![self.put_seen(storage)]).map(drop)
     }
 }

@@ -56,7 +56,7 @@ impl EtcdLedger {
     }
 }
 
-/// The scopes whose mark is above `first`, each with its mark.
+/// The scopes whose generation in `marks` is above `first`, each with that generation.
 fn later_than(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
     let mut all = vec![(Scope::Global, marks.global)];
     for (tenant, generation) in &marks.tenants {

@@ -1,7 +1,7 @@
-//! What travels: the JSON form of etcd's requests and answers. Pure.
+//! The JSON form of etcd's requests and responses.
 //!
-//! Its gateway writes 64-bit numbers as strings, keys and values in base64, and leaves out every field that is zero; so
-//! an answer without `succeeded` did not succeed, and one without `kvs` found nothing.
+//! The gateway writes 64-bit numbers as strings, and keys and values in base64. It omits every field that is zero, so a
+//! response without `succeeded` has not succeeded, and one without `kvs` has found nothing.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -26,7 +26,7 @@ impl<'de> Deserialize<'de> for Bytes {
     }
 }
 
-/// A 64-bit number: a string, or a number where somebody writes one.
+/// A 64-bit number. It is written as a JSON string, and read from a string or a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct Int(pub(super) i64);
 
@@ -60,12 +60,11 @@ pub(super) struct Range {
 }
 
 impl Range {
-    /// One key.
     pub(super) fn one(key: &str) -> Range {
         Range { key: Bytes(key.into()), range_end: None, limit: None, count_only: false }
     }
 
-    /// Every key that begins so, in order. `prefix` ends in a slash.
+    /// Every key that begins with `prefix`, which must end in a slash.
     pub(super) fn below(prefix: &str) -> Range {
         let mut end = prefix.as_bytes().to_vec();
         if let Some(last) = end.last_mut() {
@@ -74,29 +73,29 @@ impl Range {
         Range { key: Bytes(prefix.into()), range_end: Some(Bytes(end)), limit: None, count_only: false }
     }
 
-    /// Those of them that go on with a digit.
+    /// Narrows a prefix range to the keys in which a digit follows the prefix.
     pub(super) fn of_numbers(self) -> Range {
         let with = |end: u8| Bytes([&self.key.0[..], &[end]].concat());
         Range { key: with(b'0'), range_end: Some(with(b'9' + 1)), ..self }
     }
 
-    /// Those of them that are not before a key.
+    /// Moves the start of the range to `key`.
     pub(super) fn from(self, key: impl Into<Vec<u8>>) -> Range {
         Range { key: Bytes(key.into()), ..self }
     }
 
-    /// How many there are, and none of them.
+    /// Asks only for the number of keys in the range.
     pub(super) fn counted(self) -> Range {
         Range { count_only: true, ..self }
     }
 
-    /// At most this many of them, the first ones; the answer still counts all.
+    /// Asks only for the first `limit` keys. The response's `count` still includes all keys of the range.
     pub(super) fn first(self, limit: usize) -> Range {
         Range { limit: Some(Int(i64::try_from(limit).unwrap_or(i64::MAX))), ..self }
     }
 }
 
-/// What must be so for a transaction to happen.
+/// A condition of an etcd transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Compare {
     result: &'static str,
@@ -113,19 +112,19 @@ impl Compare {
         Compare { result: "EQUAL", target, key: Bytes(key.into()), mod_revision: None, value: None }
     }
 
-    /// Nobody has written the key since it was read; revision 0 is that of a key that was not there.
+    /// The condition that the key still has this revision. Revision 0 means that the key does not exist.
     pub(super) fn unchanged(key: &str, revision: Int) -> Compare {
         Compare { mod_revision: Some(revision), ..Compare::equal("MOD", key.as_bytes()) }
     }
 
-    /// The key is as it was found, or not there as it was not.
+    /// The conditions that the key still has the revision and the value in `found`, or is still missing.
     pub(super) fn same(key: &str, found: &RangeResponse) -> Vec<Compare> {
         found
             .one()
             .map_or_else(|| vec![Compare::unchanged(key, Int(0))], |entry| Compare::as_found(entry).into())
     }
 
-    /// The same. An etcd that was restored gives revisions again, but not with the same values.
+    /// The conditions that a key's revision and value are unchanged. A restored etcd reuses revisions for other values.
     pub(super) fn as_found(entry: &KeyValue) -> [Compare; 2] {
         [
             Compare { mod_revision: Some(entry.mod_revision), ..Compare::equal("MOD", &entry.key.0) },
@@ -133,13 +132,13 @@ impl Compare {
         ]
     }
 
-    /// The key has this value.
+    /// The condition that the key has this value.
     pub(super) fn holds(key: &str, value: &str) -> Compare {
         Compare { value: Some(Bytes(value.into())), ..Compare::equal("VALUE", key.as_bytes()) }
     }
 }
 
-/// A part of a transaction.
+/// An operation of an etcd transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) enum Op {
     #[serde(rename = "request_range")]
@@ -161,7 +160,7 @@ impl Op {
         Op::Put { key: Bytes(key.into()), value, lease: None }
     }
 
-    /// The key goes with the lease.
+    /// Puts a key that etcd deletes when the lease expires.
     pub(super) fn put_leased(key: &str, value: impl Into<String>, lease: Int) -> Op {
         let value = Bytes(value.into().into_bytes());
         Op::Put { key: Bytes(key.into()), value, lease: Some(lease) }
@@ -172,7 +171,7 @@ impl Op {
     }
 }
 
-/// Either all of `success`, or all of `failure`.
+/// An etcd transaction. It runs `success` if every comparison succeeds, and otherwise `failure`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Default)]
 pub(super) struct Txn {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -182,7 +181,7 @@ pub(super) struct Txn {
     pub(super) failure: Vec<Op>,
 }
 
-/// A key as it was found.
+/// A key and its value, as etcd returned them.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct KeyValue {
     pub(super) key: Bytes,
@@ -190,33 +189,32 @@ pub(super) struct KeyValue {
     pub(super) value: Bytes,
     #[serde(default)]
     pub(super) mod_revision: Int,
-    /// The lease that it goes with.
+    /// The ID of the key's lease, or 0 if it has none.
     #[serde(default)]
     pub(super) lease: Int,
 }
 
-/// What a range had.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RangeResponse {
     pub(super) kvs: Vec<KeyValue>,
-    /// How many there are, more than `kvs` where a limit was given.
+    /// The number of keys in the range, which exceeds the length of `kvs` if a limit applied.
     pub(super) count: Int,
 }
 
 impl RangeResponse {
-    /// The one key that was asked for.
+    /// The first key of the response, which is the only one if a single key was requested.
     pub(super) fn one(&self) -> Option<&KeyValue> {
         self.kvs.first()
     }
 
-    /// Its revision; 0 where it was not there.
+    /// The revision at which the first key was last modified, or 0 if there is no key.
     pub(super) fn revision(&self) -> Int {
         self.one().map(|entry| entry.mod_revision).unwrap_or_default()
     }
 }
 
-/// How a transaction went.
+/// The response to a [`Txn`].
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct TxnAnswer {
     #[serde(default)]
@@ -231,14 +229,14 @@ pub(super) struct Response {
     pub(super) response_range: Option<RangeResponse>,
 }
 
-/// A lease that was granted.
+/// The response to `/v3/lease/grant`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct Granted {
     #[serde(rename = "ID")]
     pub(super) id: Int,
 }
 
-/// A lease that was to live on: no seconds are left of one that is over.
+/// The response to `/v3/lease/keepalive`. Its TTL is 0 if the lease has expired.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct Renewed {
     pub(super) result: LeaseTtl,
@@ -250,7 +248,7 @@ pub(super) struct LeaseTtl {
     pub(super) seconds: Int,
 }
 
-/// How much of a lease is left, and how long it was when it was renewed last. Less than no time is left of one that is over.
+/// The response to `/v3/lease/timetolive`: the seconds left, negative after expiry, and the lease's full length.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct TimeToLive {
     #[serde(rename = "TTL", default)]
@@ -261,7 +259,7 @@ pub(super) struct TimeToLive {
     pub(super) header: Header,
 }
 
-/// The state of the member that has answered.
+/// The header of a response, with the state of the etcd member that sent it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct Header {
     /// Grows with each election of a leader.
@@ -269,13 +267,13 @@ pub(super) struct Header {
     pub(super) raft_term: Int,
 }
 
-/// A user's token.
+/// The response to `/v3/auth/authenticate`.
 #[derive(Deserialize)]
 pub(super) struct Authenticated {
     pub(super) token: String,
 }
 
-/// What `/version` says.
+/// The response to `/version`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct Version {
     pub(super) etcdserver: String,
@@ -284,7 +282,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Whether both the member and what its cluster has agreed on are of this release or a later one.
+    /// Whether both the member's version and the cluster's version are at least `release` (major, minor).
     pub(super) fn is_at_least(&self, release: (u32, u32)) -> bool {
         let of = |text: &str| {
             let mut parts = text.split('.').map(|part| part.parse::<u32>());
@@ -293,13 +291,13 @@ impl Version {
                 _ => None,
             }
         };
-        // A member that has not joined its cluster yet has none of the cluster's.
+        // A member that has not joined its cluster yet reports no cluster version.
         let cluster = of(&self.etcdcluster).unwrap_or(release);
         of(&self.etcdserver).is_some_and(|member| member >= release) && cluster >= release
     }
 }
 
-/// An error that etcd answers with: a code of gRPC, and its sentence.
+/// An error response from etcd: a gRPC status code and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) code: i64,
@@ -307,7 +305,7 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    /// The refusal that an answer is, whatever its HTTP status: streams carry theirs inside a 200.
+    /// Extracts the error from a response, if any. The HTTP status does not tell, since streams send errors with 200.
     pub(super) fn of(answer: &Value) -> Option<Refusal> {
         let inner = match answer.get("error") {
             Some(Value::Object(_)) => &answer["error"],
@@ -319,7 +317,7 @@ impl Refusal {
         let number = |name: &str| inner.get(name).and_then(Value::as_i64);
         let text = |name: &str| inner.get(name).and_then(Value::as_str);
         let message = text("message").or_else(|| text("error")).unwrap_or("an error without a message");
-        // 2 is "unknown".
+        // 2 is the gRPC code UNKNOWN.
         let code = number("code").or_else(|| number("grpc_code")).unwrap_or(2);
         Some(Refusal { code, message: message.to_owned() })
     }
@@ -361,7 +359,7 @@ mod tests {
         assert_eq!(text(&txn), expected);
     }
 
-    /// As etcd 3.4.23 answers.
+    /// The responses were captured from etcd 3.4.23.
     #[test]
     fn what_is_left_out_is_zero() {
         let none: TxnAnswer = serde_json::from_str(
@@ -400,7 +398,7 @@ mod tests {
     #[test]
     fn refusals_are_found_wherever_they_stand() {
         let of = |text: &str| Refusal::of(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message));
-        // 3.4, 3.5 and later, and both kinds of streams.
+        // The error formats of etcd 3.4, of 3.5 and later, and of the streams of both.
         for (answer, code) in [
             (r#"{"error":"etcdserver: x","message":"etcdserver: x","code":14}"#, 14),
             (r#"{"code":14,"message":"etcdserver: x","details":[]}"#, 14),

@@ -1,4 +1,4 @@
-//! A storage takes part in one ledger.
+//! Tests that a storage stays bound to one ledger, and refuses a ledger that went backwards.
 
 use super::etcd_server::EtcdServer;
 use super::*;
@@ -18,7 +18,7 @@ fn said<T: Debug>(result: Result<T>, kind: Kind) -> String {
     e.to_string()
 }
 
-/// Markers of one ledger say nothing of another's generations: they would cover what was never removed.
+/// In another ledger, the storage's markers would cover requests that it never applied.
 #[test]
 fn a_storage_takes_part_in_one_ledger_for_good() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -34,7 +34,7 @@ fn a_storage_takes_part_in_one_ledger_for_good() {
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
 
-/// One thread checks a standing while another notes a later request.
+/// One thread checks the progress that it read earlier, while another thread has recorded a later request.
 #[test]
 fn a_request_that_is_newer_than_a_standing_is_no_loss() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -48,7 +48,7 @@ fn a_request_that_is_newer_than_a_standing_is_no_loss() {
     file.require_no_loss(&ledger, &earlier).unwrap();
 }
 
-/// It joins after all that it has applied, so that no marker covers what is yet to be asked for.
+/// The fleet's generations continue above the storage's markers, so that no marker covers a future request.
 #[test]
 fn a_storage_with_a_past_joins_after_it() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -71,7 +71,7 @@ fn a_storage_with_a_past_joins_after_it() {
     assert_eq!(ledger.poll(file.identity()).unwrap(), [entry(&tenant("a"), 6, Mode::Physical)]);
 }
 
-/// A ledger from an older backup does not know of what this storage was asked for, and would number others the same.
+/// A ledger from an older backup lacks a request that the storage has seen, and would reuse its generation.
 #[test]
 fn a_ledger_that_went_backwards_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -89,7 +89,7 @@ fn a_ledger_that_went_backwards_is_refused() {
     assert_eq!(etcd(&settings).highest().unwrap(), Generation(0), "nothing was changed there");
 }
 
-/// As does one from before the storage joined, whatever its numbers.
+/// A backup from before the storage joined is refused, whatever its highest generation is.
 #[test]
 fn a_ledger_that_forgot_a_storage_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -104,7 +104,7 @@ fn a_ledger_that_forgot_a_storage_is_refused() {
     assert!(refused.contains("does not know this store"), "{refused}");
 }
 
-/// Known on disk before it is begun: a start compares the directories that a removal made with it.
+/// A request is recorded on the disk before its removal begins, because a start checks the epoch directories against it.
 #[test]
 fn what_is_asked_is_noted_in_the_storage() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -121,7 +121,7 @@ fn what_is_asked_is_noted_in_the_storage() {
     assert_eq!(file.applied().of(&tenant("a")), Generation(0), "it is not applied by that");
 }
 
-/// Others have given the lost generations again, to other requests: a number alone would not tell.
+/// Other hosts have reused the lost generations for other requests, so only a request's mark reveals the loss.
 #[test]
 fn a_ledger_that_went_backwards_and_on_again_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -140,7 +140,7 @@ fn a_ledger_that_went_backwards_and_on_again_is_refused() {
         for _ in 0..again {
             other.submit(&scope, Mode::Physical, None).unwrap();
         }
-        // The daemon that runs, before it acknowledges what it has not done, and the next one at its start.
+        // Both the running daemon, before it acknowledges anything, and the next daemon's start refuse the ledger.
         let standing = ledger.standing(file.identity()).unwrap();
         let refused = said(file.require_no_loss(&ledger, &standing), Kind::Stale);
         assert!(refused.contains("went backwards"), "{refused}");
@@ -148,7 +148,7 @@ fn a_ledger_that_went_backwards_and_on_again_is_refused() {
     }
 }
 
-/// What this storage has acknowledged there is newer than the loss, whatever was dropped since.
+/// A ledger that has the storage's acknowledgement of its last request is accepted, even without that request.
 #[test]
 fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -162,7 +162,7 @@ fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
         let standing = ledger.standing(file.identity()).unwrap();
         file.require_no_loss(&ledger, &standing).unwrap();
         file.note_asked(&standing).unwrap();
-        // One more is asked for before the first is acknowledged.
+        // A second request is submitted before the first is acknowledged.
         ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
         file.require_no_loss(&ledger, &ledger.standing(file.identity()).unwrap()).unwrap();
         file.mark(&tenant("a"), Generation(2 * n), 0).unwrap();
@@ -172,7 +172,7 @@ fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
 
-/// An operator's word has every storage go on, each once, above all that was lost; a copy gains nothing by it.
+/// After a bump, each storage may register once more, above all lost generations. A copy of a storage is still refused.
 #[test]
 fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -182,7 +182,7 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let ledger = etcd(&settings);
     storage(&one).take_part(&ledger).unwrap();
     let older = ledger.dump_for_a_test();
-    // Since then it was started again, was asked and has removed; another has joined.
+    // After the backup, the first storage restarts and applies a removal, and a second storage joins.
     let ledger = etcd(&settings);
     storage(&one).take_part(&ledger).unwrap();
     storage(&late).take_part(&ledger).unwrap();
@@ -218,13 +218,13 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let copy = StorageFile::open(open(&copied.path(), one.storage).unwrap()).unwrap();
     let refused = said(copy.take_part(&etcd(&settings)), Kind::Stale);
     assert!(refused.contains("is a copy"), "{refused}");
-    // And goes backwards once more: the word was about the first time.
+    // The ledger goes backwards a second time, which the earlier bump does not excuse.
     let ledger = etcd(&settings);
     ledger.restore_for_a_test(&older);
     said(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
 }
 
-/// Everybody is listed: who is there, who was heard of when, who was forgotten, and how far each is.
+/// The list shows each storage's presence, last contact and watermarks, and includes the retired storages.
 #[test]
 fn the_fleet_is_listed() {
     let Some(server) = EtcdServer::shared() else { return };

@@ -1,4 +1,4 @@
-//! One suite for every ledger: what asserts a rule of the protocol is run against each.
+//! Runs a test of the protocol against both the local ledger and the ledger in etcd.
 
 use std::sync::Arc;
 
@@ -6,14 +6,14 @@ use super::etcd_server::EtcdServer;
 use super::*;
 use crate::config::EtcdSettings;
 
-/// A ledger of some kind, and whoever may take part.
+/// A test fixture for one kind of ledger.
 pub(in crate::ledger) trait Conforming {
     fn ledger(&self) -> Arc<dyn Ledger>;
 
-    /// Whoever held the ledger dies; another takes it up.
+    /// Closes the ledger and opens it again, as at a restart of the daemon.
     fn reopen(&mut self);
 
-    /// A storage that takes part.
+    /// Registers a new storage, and returns its identity.
     fn member(&self) -> Uuid {
         let storage = Uuid::new_v4();
         self.ledger().register(storage, &[], Uuid::new_v4()).unwrap();
@@ -31,7 +31,7 @@ impl Conforming for Bench {
     }
 }
 
-/// A prefix of its own in an etcd that others use as well.
+/// A ledger with a prefix of its own, in an etcd that other tests share.
 pub(in crate::ledger) struct EtcdBench {
     settings: EtcdSettings,
     kept: HistoryLimits,

@@ -1,10 +1,10 @@
-//! Files that are not what was written: either exactly the right contents, or a refusal that says what to do.
+//! Tests of damaged ledger files. Each must open with exactly the right contents, or be refused with advice.
 
 use super::*;
 use crate::key::Epoch;
 use crate::scope::Mode::{Logical, Physical};
 
-/// All that a file holds.
+/// Everything that a ledger's file holds.
 #[derive(Debug, PartialEq)]
 struct Contents {
     requests: Vec<Request>,
@@ -26,7 +26,7 @@ fn contents(database: &Arc<Database>, member: Uuid) -> Result<Contents> {
     })
 }
 
-/// The bytes of a file in the middle of its life and after it was closed, and what it holds.
+/// A ledger file's bytes while it was open and after it was closed, with its expected contents.
 struct Sample {
     storage: Uuid,
     member: Uuid,
@@ -60,7 +60,7 @@ fn sample(bench: &mut Bench) -> Sample {
 }
 
 impl Sample {
-    /// Opens these bytes; what opens must be right, and go on.
+    /// Opens `bytes` as a ledger. If that succeeds, the contents must be right, and a new request must work.
     fn try_open(&self, bench: &Bench, bytes: &[u8], how: &str) -> Result<()> {
         let path = bench.dir.path().join("tried.redb");
         std::fs::write(&path, bytes).unwrap();
@@ -98,7 +98,7 @@ fn flipped_bits_bring_no_older_state_back() {
     let mut right = 0;
     let mut refused = 0;
     for (bytes, stride) in [(&sample.alive, 1), (&sample.closed, 7)] {
-        // The header byte by byte, its flags bit by bit, the rest here and there.
+        // Flip a bit in the header's bytes, each bit of its flags, and a bit in a sample of the other bytes.
         let header = (0..320).step_by(stride).map(|at| (at, 0x01));
         let flags = (0..8).map(|bit| (9, 1 << bit));
         let rest = (320..bytes.len()).step_by(1499).map(|at| (at, 0x10));
@@ -157,7 +157,7 @@ fn what_is_no_ledger_is_refused() {
     for bytes in [&b""[..], b"not a ledger\n", &zeroes, &garbage] {
         sample.try_open(&bench, bytes, "no ledger").unwrap_err();
     }
-    // What was refused is left as it was.
+    // A refused file is not modified.
     assert_eq!(std::fs::read(bench.dir.path().join("tried.redb")).unwrap(), garbage);
 }
 

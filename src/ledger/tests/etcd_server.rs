@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::config::EtcdSettings;
 
-/// Ends etcd, by its own process id, when the other end of the pipe is gone: whichever way the tests end.
+/// A shell script that runs etcd, and kills it when the script's input closes, so that etcd never outlives the tests.
 const WRAPPER: &str = r#"
 dir=$1; shift
 "$@" >"$dir/log" 2>&1 &
@@ -21,7 +21,7 @@ wait $pid 2>/dev/null
 [ -e "$dir/keep" ] || rm -rf "$dir"
 "#;
 
-/// A cluster of one.
+/// An etcd cluster with one member.
 pub(crate) struct EtcdServer {
     pub(crate) client: u16,
     peer: u16,
@@ -32,13 +32,13 @@ pub(crate) struct EtcdServer {
 }
 
 impl EtcdServer {
-    /// The one of all tests that do nothing to it; `None`, with a word, where etcd is not installed.
+    /// The server that all tests share which do not disturb it. Prints a note and returns `None` if etcd is not installed.
     pub(crate) fn shared() -> Option<&'static EtcdServer> {
         static SHARED: OnceLock<Option<EtcdServer>> = OnceLock::new();
         SHARED.get_or_init(|| EtcdServer::start(&[])).as_ref()
     }
 
-    /// One of a test's own. `more` are further arguments.
+    /// Starts a server for one test alone. `more` has further arguments for etcd.
     pub(crate) fn start(more: &[&str]) -> Option<EtcdServer> {
         let found = Command::new("etcd").arg("--version").output();
         if found.is_err() {
@@ -55,14 +55,14 @@ impl EtcdServer {
         Some(server)
     }
 
-    /// Starts it again after [`EtcdServer::stop`], from what it has on its disk.
+    /// Restarts the server after [`EtcdServer::stop`], with the data that it had.
     pub(crate) fn start_again(&mut self) {
         let (wrapper, pipe) = run(&self.dir, self.client, self.peer, &self.more);
         (self.wrapper, self.pipe) = (wrapper, Some(pipe));
         self.wait_until_there();
     }
 
-    /// Kills it; what it has on its disk stays.
+    /// Kills the server, and keeps its data directory.
     pub(crate) fn stop(&mut self) {
         std::fs::write(self.dir.join("keep"), "").unwrap();
         self.end();
@@ -78,7 +78,7 @@ impl EtcdServer {
         format!("127.0.0.1:{}", self.client)
     }
 
-    /// A ledger of nobody else's.
+    /// Settings for a new ledger, under a prefix that no other test uses.
     pub(crate) fn settings(&self) -> EtcdSettings {
         EtcdSettings {
             endpoints: vec![self.endpoint()],
@@ -106,7 +106,7 @@ impl Drop for EtcdServer {
     }
 }
 
-/// A UDP socket of the same number, which is never closed, keeps the tests in other processes off the port.
+/// Finds a free TCP port. A UDP socket with the same number, never closed, keeps other test processes off the port.
 fn free_port() -> u16 {
     loop {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

@@ -1,12 +1,12 @@
-//! A disk that fails in the middle: each transaction happened or not, and the next one works.
+//! Tests of disk errors during a commit. Each transaction must be atomic, and the next one must work.
 
 use super::*;
 use crate::scope::Mode::Physical;
 
-/// A storage that registers, and its token.
+/// Serves as both the identity and the token of a storage that registers.
 const NEW: Uuid = Uuid::from_u128(7);
 
-/// What a transaction changes, as one text.
+/// Everything that a transaction can change, as one string for comparisons.
 fn state(bench: &Bench) -> String {
     state_of(&bench.database(), bench.storage)
 }
@@ -30,7 +30,7 @@ fn state_of(database: &Arc<Database>, storage: Uuid) -> String {
     )
 }
 
-/// A transaction that may be repeated until it is answered.
+/// A transaction that is safe to repeat until it succeeds.
 type Transaction = fn(&Bench) -> Result<()>;
 
 const TRANSACTIONS: [(&str, Transaction); 6] = [
@@ -60,7 +60,7 @@ fn a_commit_that_fails_anywhere_has_happened_or_not() {
     }
 }
 
-/// Lets the call after `calls` fail, and what follows it; answers whether there was such a call.
+/// Lets `calls` changes of the file succeed, and the next `failures` fail. Returns whether the transaction met a failure.
 fn failed_at(name: &str, transaction: Transaction, calls: usize, failures: usize, errno: i32) -> bool {
     let at = format!("{name}, call {calls}, {failures} times errno {errno}");
     let bench = bench();
@@ -68,7 +68,7 @@ fn failed_at(name: &str, transaction: Transaction, calls: usize, failures: usize
     let faults = bench.database().faults.clone();
     faults.plan(calls, failures, errno);
     let done = transaction(&bench);
-    // Where everything fails from this call on, this is the file that a crash at this call leaves.
+    // If all calls from this one on have failed, the copy is the file that a crash at this call would leave.
     let crashed = bench.dir.path().join("crashed.redb");
     std::fs::copy(bench.path(), &crashed).unwrap();
     if !faults.end() {
@@ -81,7 +81,7 @@ fn failed_at(name: &str, transaction: Transaction, calls: usize, failures: usize
     }
     let between = state(&bench);
     transaction(&bench).unwrap_or_else(|e| panic!("{at}: the next try: {e}"));
-    // Once more changes nothing, except that a failure is counted as often as it is told.
+    // Repeating a transaction changes nothing, except that `note_failure` counts each call.
     let after = state(&bench);
     if name == "note" {
         assert!(after.contains("Some(\"why\")"), "{at}");

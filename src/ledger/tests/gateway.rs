@@ -1,4 +1,4 @@
-//! A server that says what a test wants said, in place of etcd's gateway.
+//! A mock of etcd's gateway, whose responses the test chooses.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -8,20 +8,20 @@ use parking_lot::Mutex;
 
 use super::etcd_server::EtcdServer;
 
-/// What the server is asked.
+/// A request that the mock has received.
 pub(crate) struct Asked {
     pub(crate) path: String,
     pub(crate) token: Option<String>,
     pub(crate) body: Vec<u8>,
 }
 
-/// What it does with a request.
+/// The mock's response to a request.
 pub(crate) enum Say {
     /// Status and body.
     This(u16, String),
-    /// Half a body, and the connection ends.
+    /// Sends half a body, and closes the connection.
     Cut,
-    /// The connection ends without a word.
+    /// Closes the connection without a response.
     Nothing,
 }
 
@@ -29,10 +29,10 @@ pub(crate) fn this(status: u16, body: &str) -> Say {
     Say::This(status, body.to_owned())
 }
 
-/// Paths and tokens of what was asked.
+/// The path and the authentication token of each request received.
 pub(crate) type Heard = Arc<Mutex<Vec<(String, Option<String>)>>>;
 
-/// Answers each request as `say` has it; the endpoint, and what was asked there.
+/// Starts a mock that answers each request as `say` decides. Returns its endpoint and its log of requests.
 pub(crate) fn serving(say: impl Fn(&Asked) -> Say + Send + 'static) -> (String, Heard) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
@@ -82,7 +82,7 @@ fn answer(stream: TcpStream, say: &impl Fn(&Asked) -> Say, heard: &Heard) {
     drop((&stream).write_all(head.as_bytes()));
 }
 
-/// Has an etcd answer.
+/// A handler that forwards each request to a real etcd.
 pub(crate) fn passing_on(server: &EtcdServer) -> impl Fn(&Asked) -> Say + Send + 'static {
     let url = format!("http://{}", server.endpoint());
     let agent = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).build().new_agent();

@@ -25,7 +25,7 @@ mod protocol;
 mod room;
 mod storage;
 
-/// What the coming calls that change a file are to meet.
+/// The errors to inject into the next calls that change a ledger's file.
 #[derive(Debug, Default)]
 pub(super) struct Faults(Mutex<Plan>);
 
@@ -57,7 +57,7 @@ impl Faults {
         *self.0.lock() = Plan { calls, failures, errno, met: false };
     }
 
-    /// Ends the plan; answers whether it had come to a failure.
+    /// Stops injecting errors, and returns whether any was injected.
     fn end(&self) -> bool {
         std::mem::take(&mut *self.0.lock()).met
     }
@@ -101,7 +101,7 @@ impl Bench {
         LocalLedger::keeping(self.database(), self.kept)
     }
 
-    /// A storage that takes part.
+    /// Registers a new storage, and returns its identity.
     fn member(&self) -> Uuid {
         let storage = Uuid::new_v4();
         self.ledger().register(storage, &[], Uuid::new_v4()).unwrap();

@@ -1,11 +1,11 @@
-//! Seeded runs of everything against a ledger that is a list, of every ledger.
+//! Runs seeded random operations against each kind of ledger, and compares it with a model that is a plain list.
 
 use std::collections::BTreeSet;
 
 use super::conformance::{Conforming, each_keeping};
 use super::*;
 
-/// A request, and who has yet to apply it. Nothing is derived, nothing dropped.
+/// A request in the model, with its targets. The model derives nothing from floors, and never drops a request.
 struct Made {
     scope: Scope,
     mode: Mode,
@@ -33,7 +33,7 @@ struct List {
 }
 
 impl List {
-    /// One entry a scope: the newest request of it, physical where any that is acknowledged with it is.
+    /// The newest unacknowledged request of each scope. It is physical if any request that it covers is.
     fn pending(&self, storage: Uuid) -> BTreeSet<(u64, Scope, Mode2)> {
         let open: Vec<(u64, &Made)> =
             (1..).zip(&self.made).filter(|(_, made)| made.waits_for(storage)).collect();
@@ -57,7 +57,7 @@ impl List {
     }
 }
 
-/// Whether it is physical: what orders in a set.
+/// Whether the mode is physical. Unlike `Mode`, a bool can be ordered in a set.
 type Mode2 = bool;
 
 struct Dice(u64);
@@ -78,13 +78,13 @@ fn a_ledger_does_what_a_list_would() {
     for seed in 1..=2 {
         each_keeping(KEPT, |bench| run(bench, seed, 150));
     }
-    // The other seeds spare etcd, where a step takes far longer.
+    // The other seeds run only on the local ledger, because a step takes far longer in etcd.
     for seed in 3..=6 {
         run(&mut Bench::keeping(KEPT), seed, 150);
     }
 }
 
-/// Few enough that requests are dropped.
+/// Limits that are low enough for the runs to drop requests.
 pub(in crate::ledger) const KEPT: HistoryLimits = HistoryLimits { requests: 5, ids: 1000 };
 
 pub(in crate::ledger) fn run(bench: &mut dyn Conforming, seed: u64, steps: usize) {
@@ -113,7 +113,7 @@ fn step(bench: &mut dyn Conforming, dice: &mut Dice, list: &mut List) {
         3..=8 => submit(&*bench.ledger(), dice, list, &scopes),
         9 => {
             let Some(storage) = dice.pick(&list.live) else { return };
-            // Any number of any scope: refused, or covered, or as good as one that was polled.
+            // A random generation and scope must be refused, change nothing, or be a valid acknowledgement.
             let scope = dice.pick(&scopes).unwrap();
             let generation = dice.roll(list.made.len() + 2) as u64;
             let done = bench.ledger().ack(storage, &scope, Generation(generation));

@@ -1,4 +1,4 @@
-//! Every rule of the protocol, one by one, of every ledger.
+//! A test for each rule of the protocol, run against each kind of ledger.
 
 use super::conformance::{each, each_keeping};
 use super::*;
@@ -150,7 +150,7 @@ fn a_tenants_acknowledgement_covers_that_tenant_alone() {
     });
 }
 
-/// Two ids that look alike would be two requests, and a listing could be made to say anything.
+/// With invisible characters, two different ids could look alike, and an id could forge the output of a listing.
 #[test]
 fn ids_show_what_they_are() {
     each(|bench| {
@@ -198,7 +198,7 @@ fn acknowledgements_only_go_forward() {
         ledger.ack(storage, &tenant("a"), Generation(2)).unwrap();
         assert_eq!(kind(ledger.ack(storage, &tenant("a"), Generation(1))), Kind::StaleGeneration);
         ledger.ack(storage, &Scope::Global, Generation(4)).unwrap();
-        // Covered by the global one: so it is, and nothing changes.
+        // The global acknowledgement covers this one already, so it succeeds and changes nothing.
         ledger.ack(storage, &tenant("b"), Generation(3)).unwrap();
         assert_eq!(ledger.poll(storage).unwrap(), []);
     });
@@ -216,7 +216,7 @@ fn what_is_pending_is_physical_if_anything_behind_it_is() {
             ledger.poll(storage).unwrap(),
             [entry(&tenant("a"), 2, Physical), entry(&tenant("b"), 3, Logical)]
         );
-        // Its acknowledgement would report the physical removal of `a` as done.
+        // The global removal must be physical, since acknowledging it also acknowledges the physical removal of `a`.
         ledger.submit(&Scope::Global, Logical, None).unwrap();
         assert_eq!(ledger.poll(storage).unwrap()[2], entry(&Scope::Global, 4, Physical));
         ledger.ack(storage, &tenant("a"), Generation(2)).unwrap();
@@ -305,7 +305,7 @@ fn dropped_records_lose_no_removal_and_their_ids_still_answer() {
             ledger.ack(prompt, &scope, generation).unwrap();
             ledger.ack(late, &scope, generation).unwrap();
         }
-        // 18 were complete; the last was after the last submission.
+        // Four complete requests stay and not three, since the last became complete after the last submission.
         let kept: Vec<u64> = ledger.requests().unwrap().iter().map(|r| r.generation.0).collect();
         assert_eq!(kept, [1, 2, 17, 18, 19, 20]);
         assert_eq!(
@@ -323,7 +323,7 @@ fn dropped_records_lose_no_removal_and_their_ids_still_answer() {
         assert_eq!(ledger.request(&RequestName::Id("id14".into())).unwrap(), again.request);
         assert_eq!(kind(ledger.submit(&tenant("b"), Physical, Some("id14"))), Kind::Invalid);
         assert!(!ledger.submit(&tenant("waits"), Physical, Some("waits")).unwrap().fresh);
-        // Older than the ids that are kept.
+        // This id is older than the ids that are kept.
         assert_eq!(kind(ledger.request(&RequestName::Id("id12".into()))), Kind::NotFound);
 
         ledger.ack(prompt, &tenant("a"), Generation(20)).unwrap();

@@ -1,4 +1,4 @@
-//! The file owns the blocks of its next growth: what fills the disk meanwhile does not get them.
+//! Tests that the ledger's file has the blocks for its next growth preallocated, so that it can grow on a full disk.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -7,13 +7,13 @@ use redb::StorageBackend;
 use super::super::backend::Backend;
 use super::*;
 
-/// Bytes of the file's length, and of what it owns.
+/// The file's length and its allocated size, in bytes.
 fn length_and_room(path: &Path) -> (u64, u64) {
     let found = std::fs::metadata(path).unwrap();
     (found.len(), found.blocks() * 512)
 }
 
-/// Whether files can own more than they hold, where the tests are.
+/// Whether the filesystem of `dir` can preallocate blocks beyond the end of a file.
 fn can_reserve(dir: &Path) -> bool {
     let file = File::create(dir.join("probe")).unwrap();
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, 4096).is_ok()
@@ -31,7 +31,7 @@ fn a_ledger_has_room_for_its_next_growth() {
         }
         let (length, room) = length_and_room(&bench.path());
         assert!(room >= 2 * length, "after {requests} requests {length} bytes have room for {room}");
-        // A backup knows nothing of the room. The start that follows makes it.
+        // A copy from a backup lacks the preallocated blocks. Opening it allocates them.
         let copy = bench.dir.path().join("copy");
         std::fs::write(&copy, std::fs::read(bench.path()).unwrap()).unwrap();
         bench.database = None;

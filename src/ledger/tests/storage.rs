@@ -1,11 +1,11 @@
-//! What a storage keeps of itself, and how copies of it are found out.
+//! Tests of a storage's markers and tokens, and of how a copy of a storage is detected.
 
 use super::*;
 use crate::config::limits;
 use crate::error::assert_refused;
 use crate::key::Epoch;
 
-/// A storage with a file of its own, whose ledger is elsewhere.
+/// A storage with a file of its own, which registers with a ledger in another file.
 struct Disk {
     _dir: TempDir,
     path: PathBuf,
@@ -85,7 +85,7 @@ fn a_copied_disk_is_found_out() {
     disk.start().register_with(&ledger).unwrap();
     assert_eq!(kind(copy.start().register_with(&ledger)), Kind::Stale);
     disk.start().register_with(&ledger).unwrap();
-    // The copy that comes first is the storage: then the other one is found out.
+    // If the copy registers first, it counts as the storage, and the original is refused.
     let copy = disk.copy();
     copy.start().register_with(&ledger).unwrap();
     assert_eq!(kind(disk.start().register_with(&ledger)), Kind::Stale);
@@ -123,8 +123,8 @@ fn tokens_without_an_answer_are_bounded() {
     assert_eq!(disk.start().known_tokens().len(), limits::OPEN_TOKENS);
 }
 
-/// What is recorded in a file that has no name any more is forgotten by the next start, and another file of its name may
-/// be an older one: neither is answered as recorded. The very file put back, all is as it was.
+/// A write to a file that has lost its name is lost at the next start, and another file of that name may be an older copy.
+/// So writes fail in both cases. They work again once the original file is moved back.
 #[test]
 fn a_file_that_was_taken_away_takes_no_more_records() {
     for copied in [false, true] {
@@ -141,7 +141,7 @@ fn a_file_that_was_taken_away_takes_no_more_records() {
         }
         let refusals = [
             ledger.submit(&tenant("b"), Mode::Physical, None).map(drop),
-            // The same id again is an answer too.
+            // A repeated id must fail too, since success would promise that the request is recorded.
             ledger.submit(&tenant("a"), Mode::Physical, Some("kept")).map(drop),
             file.mark(&tenant("a"), Generation(1), 0),
             ledger.ack(bench.storage, &tenant("a"), Generation(1)),
@@ -165,7 +165,7 @@ fn a_file_that_was_taken_away_takes_no_more_records() {
     }
 }
 
-/// Nor is another file taken for it when it is opened anew after an error of the disk.
+/// When the file is reopened after a disk error, another file at its path is refused.
 #[test]
 fn a_file_is_not_exchanged_by_an_error_of_the_disk() {
     let bench = Bench::new();
@@ -181,7 +181,7 @@ fn a_file_is_not_exchanged_by_an_error_of_the_disk() {
     assert!(e.to_string().contains("taken away"), "{e}");
 }
 
-/// It goes while a commit is under way: that one may have been recorded, and is not answered as such.
+/// The file is renamed during a commit. The commit may have taken effect, but must be reported as failed.
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_file_that_goes_during_a_commit_makes_no_answer() {

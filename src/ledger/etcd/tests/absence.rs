@@ -1,4 +1,4 @@
-//! Who is there, who is not, and what etcd does not record.
+//! Tests of present and absent storages, and of an etcd that refuses writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,7 +20,7 @@ fn join(ledger: &EtcdLedger) -> Uuid {
     storage
 }
 
-/// The ledger as it is seen by one to whom leases have these seconds left, one question after the other.
+/// A ledger behind a proxy that answers successive queries of a lease's time to live with the seconds in `left`.
 fn whose_leases_have(server: &EtcdServer, settings: &EtcdSettings, left: &'static [i64]) -> EtcdLedger {
     let pass = passing_on(server);
     let asked_for = AtomicU32::new(0);
@@ -51,7 +51,7 @@ fn a_storage_whose_daemon_runs_is_forgotten_only_by_force() {
     assert_eq!(daemon.storages().unwrap()[0].presence, Presence::Retired);
 }
 
-/// It has a lease for a while, which it does not renew. One that has stopped in order has none.
+/// A killed daemon leaves a lease that is not renewed. A daemon that stopped cleanly leaves no session.
 #[test]
 fn a_storage_whose_daemon_was_killed_is_forgotten_at_once() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -75,7 +75,7 @@ fn who_is_there_is_counted() {
     assert_eq!(ledger.census(), Some(Census { present: 1, absent: 1 }));
 }
 
-/// Reading works there, and so does all that looks whether etcd answers.
+/// A full etcd still answers reads, so the polls do not reveal the problem.
 #[test]
 fn a_full_etcd_is_told_until_it_records_again() {
     let Some(server) = EtcdServer::start(&[]) else { return };
@@ -86,7 +86,7 @@ fn a_full_etcd_is_told_until_it_records_again() {
         let status: serde_json::Value = ledger.client.call("/v3/maintenance/status", &json!({})).unwrap();
         let member = &status["header"]["member_id"];
         let body = json!({ "action": action, "memberID": member, "alarm": "NOSPACE" }).to_string().into();
-        // Not as a client asks: old releases answer this without a header.
+        // Bypass the client, which would reject the response: old releases send it without a header.
         let answer = ask(&Asked { path: "/v3/maintenance/alarm".into(), token: None, body });
         assert!(matches!(answer, Say::This(200, _)));
     };

@@ -1,4 +1,4 @@
-//! What happens between a daemon and etcd: answers are lost, and others are faster.
+//! Tests with a proxy between a daemon and etcd, which loses replies or lets another daemon commit first.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
@@ -16,14 +16,14 @@ use crate::ledger::tests::model;
 use crate::ledger::{Ledger, RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};
 
-/// What was asked again has happened once, or not at all.
+/// A call that is retried must take effect at most once.
 #[test]
 fn a_ledger_whose_answers_are_lost_does_what_a_list_would() {
-    // Of its own: the calls come one after the other, and what is slow for one is slower for the next.
+    // The test has its own server, because its calls are sequential and a shared server's delays would add up.
     let Some(server) = EtcdServer::start(&[]) else { return };
     let pass = passing_on(&server);
     let calls = AtomicU32::new(0);
-    // No step of the protocol takes as many calls, so each of them is hit by each in the end.
+    // No step of the protocol takes 23 calls, so in the end each kind of fault hits each call of a step.
     let (endpoint, _) = serving(move |asked| match calls.fetch_add(1, Ordering::Relaxed) % 23 {
         5 => Say::Nothing,
         11 => (pass(asked), Say::Nothing).1,
@@ -35,7 +35,7 @@ fn a_ledger_whose_answers_are_lost_does_what_a_list_would() {
     model::run(&mut EtcdBench::at(settings, model::KEPT), 7, 50);
 }
 
-/// A ledger with one member; before its next change reaches etcd, something else is done there.
+/// A ledger with one member and one request. `by` runs on another connection just before its first write reaches etcd.
 fn overtaken(server: &EtcdServer, by: impl Fn(&EtcdLedger, Uuid) + Send + 'static) -> (EtcdLedger, Uuid) {
     let direct = server.settings();
     let storage = Uuid::new_v4();
@@ -67,7 +67,7 @@ fn who_is_forgotten_while_its_acknowledgement_is_on_its_way_has_not_acknowledged
     );
 }
 
-/// Whoever acknowledges last notes that the request is complete, also if he was not told that he has.
+/// The last storage to acknowledge records the request's completion, even if the reply to its acknowledgement is lost.
 #[test]
 fn who_does_not_hear_of_his_acknowledgement_completes_the_request() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -88,7 +88,7 @@ fn who_does_not_hear_of_his_acknowledgement_completes_the_request() {
     assert!(other.unfinished().unwrap().is_empty());
 }
 
-/// What a daemon asks all the time does not grow with the tenants that were ever removed.
+/// The cost of an idle poll must not grow with the number of tenants that were ever cleared.
 #[test]
 fn a_poll_that_finds_nothing_new_reads_no_tenant() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -121,7 +121,7 @@ fn a_poll_that_finds_nothing_new_reads_no_tenant() {
     assert_eq!((polled().0, polled().0), (1, 1));
 }
 
-/// The same id at two hosts at the same time: whoever comes second is answered with the first one's request.
+/// Two hosts submit the same id at the same time, and the second gets the first one's request.
 #[test]
 fn an_id_that_another_was_faster_to_use_is_one_request() {
     let Some(server) = EtcdServer::shared() else { return };

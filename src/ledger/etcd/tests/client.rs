@@ -1,4 +1,4 @@
-//! Answers that go wrong.
+//! Tests of how the etcd client handles errors and invalid responses.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ fn the_next_endpoint_is_asked_until_one_answers() {
         |_| this(500, r#"{"error":"x","message":"etcdserver: leader changed","code":2}"#),
         |_| this(200, "not JSON"),
         |_| this(502, "<html>bad gateway</html>"),
-        // What stands in between, or in its place: a page, a service of somebody else's, another way.
+        // Responses from a proxy or another service: a login page, foreign JSON, a redirect and a refusal.
         |_| this(200, "<html>please log in</html>"),
         |_| this(200, r#"{"status":"up"}"#),
         |_| this(302, ""),
@@ -57,7 +57,7 @@ fn the_next_endpoint_is_asked_until_one_answers() {
         let client = client(&[&bad, &nobody(), &good], "");
         assert_eq!(call(&client), Ok(json!({"header": {}})), "{n}");
         assert!(!asked.lock().is_empty());
-        // Who answered is asked first from now on.
+        // The endpoint that answered is tried first from now on.
         asked.lock().clear();
         call(&client).unwrap();
         assert!(asked.lock().is_empty(), "{n}");
@@ -65,8 +65,8 @@ fn the_next_endpoint_is_asked_until_one_answers() {
     assert_eq!(heard.lock().len(), 24);
 }
 
-/// A member that has yet to learn what the others know answers nothing, in other words from 3.6 on. Also not who somebody is: that does
-/// not mean that the cluster asks nobody.
+/// A learner refuses every call, with another error code since etcd 3.6. It refuses authentication too, which must not be
+/// taken to mean that the cluster has authentication turned off.
 #[test]
 fn a_learner_is_passed_over_whatever_its_version() {
     const TEXT: &str = "etcdserver: rpc not supported for learner";
@@ -98,7 +98,7 @@ fn nobody_there_is_an_error_that_names_everybody() {
     let e = Error::from(failure);
     assert_eq!(e.kind(), Kind::Unreachable);
     assert!(e.to_string().contains(&one) && e.to_string().contains("quorum"), "{e}");
-    // The second time nobody is waited for.
+    // The second call fails without waiting, since the cluster is known to be unreachable.
     let began = std::time::Instant::now();
     call(&client).unwrap_err();
     assert!(began.elapsed() < crate::config::limits::ETCD_PATIENCE);
@@ -133,7 +133,7 @@ fn what_etcd_will_not_do_is_not_asked_twice() {
     }
 }
 
-/// A page of a proxy's is named in one short line, as is what etcd says in plain words.
+/// A proxy's HTML page and etcd's plain-text refusal are each reported in one short line.
 #[test]
 fn what_is_no_etcd_is_named_at_once_and_in_brief() {
     let page = format!("<html>\n<h1>Forbidden</h1>\n{}</html>", "<br>\n".repeat(10_000));
@@ -202,7 +202,7 @@ fn a_token_that_ran_out_is_renewed_and_a_wrong_password_is_said() {
     assert!(e.to_string().contains("invalid user ID") && !e.to_string().contains("secret"), "{e}");
 }
 
-/// The file says another one since: nobody starts the daemon again for that.
+/// The client picks up a new password from the coordinator file, without a restart of the daemon.
 #[test]
 fn a_password_that_was_changed_is_read_again() {
     let is_changed = Arc::new(AtomicBool::new(false));

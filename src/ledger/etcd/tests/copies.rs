@@ -58,7 +58,7 @@ fn no_wait() {
     panic!("the start waits");
 }
 
-/// Settings under which leases have these terms and seconds left, one question after the other.
+/// Settings for a proxy that answers successive queries of a lease with these raft terms and seconds left.
 fn with_leases(server: &EtcdServer, settings: &EtcdSettings, answers: &'static [(u64, i64)]) -> EtcdSettings {
     let pass = passing_on(server);
     let turn = AtomicUsize::new(0);

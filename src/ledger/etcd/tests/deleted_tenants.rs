@@ -18,7 +18,7 @@ fn tenant(name: &str) -> Tenant {
     Tenant::new(name.as_bytes()).unwrap()
 }
 
-/// A ledger with one member, and the floors of the tenants `t1` to `t100` from before that joined.
+/// A ledger with the floors of the tenants `t1` to `t100`, and one member that joined after those removals.
 fn aged(server: &EtcdServer) -> (EtcdLedger, Uuid) {
     let ledger = EtcdLedger::new(&server.settings()).unwrap();
     let put = |n| {

@@ -1,4 +1,4 @@
-//! Of the ways to etcd, and of what only a ledger that several share can meet.
+//! Tests of the etcd client, and of the situations that only a fleet's ledger can meet.
 
 mod absence;
 mod between;

@@ -1,4 +1,4 @@
-//! Fleets whose prefixes are one within the other, and keys that nobody of the fleet has written.
+//! Tests of fleets with nested prefixes, and of foreign keys below a fleet's prefix.
 
 use uuid::Uuid;
 
@@ -34,13 +34,13 @@ fn no_fleet_begins_within_another_one_or_around_it() {
         let e = refused.register(Uuid::new_v4(), &[], Uuid::new_v4()).unwrap_err();
         assert_eq!(e.kind(), Kind::Invalid, "{first} {second}: {e}");
         assert!(e.to_string().contains(&format!("the fleet {} is there", there.coordinator())), "{e}");
-        // Nothing was begun, and the first one is what it was.
+        // No second ledger was created, and the first one is unchanged.
         assert_eq!((there.count().unwrap(), there.advice()), (1, None));
         join(&below(&settings, "-beside"));
     }
 }
 
-/// As an older version has set them up.
+/// The test sets up nested fleets directly, as an older version allowed.
 #[test]
 fn fleets_that_are_one_within_the_other_go_on_and_say_what_to_do() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -52,7 +52,7 @@ fn fleets_that_are_one_within_the_other_go_on_and_say_what_to_do() {
         let key = format!("{}{more}/ledger_id", settings.prefix);
         assert!(outer.commit(Vec::new(), vec![Op::put(&key, Uuid::new_v4().to_string())]).unwrap());
         let guest = join(&inner);
-        // A daemon that starts afterwards is told, and the others pass over what they meet.
+        // A daemon that starts now gets the advice, and each ledger ignores the other's keys.
         let outer = below(&settings, "");
         let last = join(&outer);
         for (ledger, members) in [(&outer, vec![storages[0], storages[1], last]), (&inner, vec![guest])] {
@@ -72,7 +72,7 @@ fn fleets_that_are_one_within_the_other_go_on_and_say_what_to_do() {
             let advice = outer.advice().expect("and so is who is around");
             assert!(advice.contains(&inner.coordinator()), "{advice}");
         }
-        // Moved away, it is forgotten.
+        // The advice ends once the inner fleet has moved away.
         inner.empty_for_a_test();
         outer.count().unwrap();
         assert_eq!(outer.advice(), None);
@@ -95,7 +95,7 @@ fn a_foreign_key_is_counted_as_no_host() {
     }
 }
 
-/// A value that is no record is etcd's trouble, and not that of the disk of the store.
+/// An invalid value in etcd is reported as an error of etcd, and not of the store's disk.
 #[test]
 fn what_is_damaged_in_etcd_is_not_blamed_on_the_disk() {
     let Some(server) = EtcdServer::shared() else { return };

@@ -1,4 +1,4 @@
-//! What stays in etcd of a storage that was forgotten.
+//! Tests of which keys stay in etcd after a storage is retired.
 
 use std::collections::BTreeSet;
 
@@ -89,7 +89,7 @@ fn stores_that_came_and_went_leave_one_key_each() {
     assert!(ledger.requests().unwrap().iter().all(|request| request.acked.len() == 1));
 }
 
-/// It would join with the values of all the removals that it has missed.
+/// If the store were accepted, it would bring back the values of all the removals that it has missed.
 #[test]
 fn a_store_that_was_retired_long_ago_is_refused_even_after_a_bump() {
     let Some(server) = EtcdServer::shared() else { return };

@@ -21,7 +21,7 @@ fn tenant(name: &str) -> Scope {
     Scope::Tenant(Tenant::new(name.as_bytes()).unwrap())
 }
 
-/// So many daemons at one ledger of nobody else's.
+/// `N` connections to one new ledger, each of which stands for a daemon.
 fn daemons<const N: usize>(server: &EtcdServer) -> [EtcdLedger; N] {
     let settings = server.settings();
     std::array::from_fn(|_| EtcdLedger::new(&settings).unwrap())
@@ -33,7 +33,7 @@ fn join(ledger: &EtcdLedger) -> Uuid {
     storage
 }
 
-/// Generations are dense and unique however many submit at once, and an id is one request whoever used it.
+/// Concurrent submissions get unique generations without gaps, and an id names one request whichever daemon uses it.
 #[test]
 fn submissions_from_everywhere_make_one_sequence() {
     const DAEMONS: usize = 4;
@@ -65,7 +65,7 @@ fn submissions_from_everywhere_make_one_sequence() {
     assert_eq!(ledgers[0].highest().unwrap(), Generation(all));
 }
 
-/// Whoever of a daemon's threads begins a ledger, the others take it for theirs.
+/// If several threads of a daemon create a ledger at once, all accept the ID of the one that wins.
 #[test]
 fn a_ledger_is_begun_by_several_threads_at_once() {
     const THREADS: usize = 8;
@@ -85,7 +85,7 @@ fn a_ledger_is_begun_by_several_threads_at_once() {
     }
 }
 
-/// Of those who acknowledge at the same time one finds that the request is complete.
+/// If several storages acknowledge at the same time, one of them records that the request is complete.
 #[test]
 fn the_last_acknowledgement_completes_whoever_it_was() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -110,7 +110,7 @@ fn the_last_acknowledgement_completes_whoever_it_was() {
     }
 }
 
-/// Whoever registers while a request is made is its target or joined after it, never neither.
+/// A storage that registers during a submission either is a target and owes the request, or is neither.
 #[test]
 fn joining_and_submitting_have_an_order() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -135,7 +135,7 @@ fn joining_and_submitting_have_an_order() {
     }
 }
 
-/// A copy of a disk that registers takes the identity along: the first daemon cannot acknowledge for it any more.
+/// A copy of a disk that registers takes over the identity, so the first daemon can no longer acknowledge under it.
 #[test]
 fn who_was_overtaken_by_a_copy_acknowledges_nothing() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -158,7 +158,7 @@ fn who_was_overtaken_by_a_copy_acknowledges_nothing() {
     assert_eq!((done.state, done.acked), (RequestState::Complete, vec![storage]));
 }
 
-/// etcd is killed and comes back from its disk: what was answered is there; meanwhile there is an error that says where.
+/// etcd is killed and restarted. No recorded change is lost, and the errors meanwhile name the endpoint.
 #[test]
 fn a_restart_of_etcd_loses_nothing() {
     let Some(mut server) = EtcdServer::start(&[]) else { return };
@@ -173,7 +173,7 @@ fn a_restart_of_etcd_loses_nothing() {
     let e = ledger.submit(&Scope::Global, Mode::Physical, None).unwrap_err();
     assert_eq!(e.kind(), Kind::Unreachable);
     assert!(e.to_string().contains(&server.endpoint()), "{e}");
-    // Known to be silent: a status does not wait for it.
+    // etcd is now known to be unreachable, so the call for the status fails without waiting.
     assert_eq!(ledger.highest().unwrap_err().kind(), Kind::Unreachable);
     server.start_again();
     assert_eq!((ledger.requests().unwrap(), ledger.poll(storage).unwrap()), before);
@@ -183,7 +183,7 @@ fn a_restart_of_etcd_loses_nothing() {
     assert!(ledger.unfinished().unwrap().is_empty());
 }
 
-/// A ledger that was emptied under a daemon is not taken for the one that it knew.
+/// A running daemon refuses its ledger after the prefix was emptied.
 #[test]
 fn another_ledger_at_the_same_place_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -204,8 +204,8 @@ fn another_ledger_at_the_same_place_is_refused() {
     }
 }
 
-/// Whoever acknowledges last completes a request, in a fleet of more members than are asked about at once; and a poll does
-/// where he died before he noted it.
+/// The last acknowledgement completes a request, also if the members need several batches. If the last storage dies before
+/// it records the completion, a later poll records it.
 #[test]
 fn a_request_of_many_members_is_complete_with_the_last_of_them() {
     const MEMBERS: usize = 40;
@@ -216,7 +216,7 @@ fn a_request_of_many_members_is_complete_with_the_last_of_them() {
     let gone = storages.pop().unwrap();
     for n in 1..=2 {
         ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
-        // In order, so that each round of those who ask meets others than the last.
+        // Acknowledge in the order of the identities, which is the order in which the members are searched.
         storages.sort_by_key(|id| id.as_u128() ^ n);
         for storage in storages.iter().chain([&watching]) {
             assert_eq!(ledger.unfinished().unwrap().len(), 1);
@@ -233,7 +233,7 @@ fn a_request_of_many_members_is_complete_with_the_last_of_them() {
         ledger.mark_for_a_test(*storage, &tenant("a"), Generation(3));
     }
     assert_eq!(ledger.unfinished().unwrap().len(), 1, "nobody noted it");
-    // About one poll in as many as there are members looks.
+    // Each poll checks for complete requests with a chance of one in the number of members.
     let is_noted = |_| {
         poller.poll(watching).unwrap();
         poller.unfinished().unwrap().is_empty()
@@ -241,7 +241,7 @@ fn a_request_of_many_members_is_complete_with_the_last_of_them() {
     assert!((0..100 * MEMBERS).any(is_noted));
 }
 
-/// A fleet of more members than one answer brings is read to its end.
+/// A fleet whose members do not fit in one response is read completely.
 #[test]
 fn a_large_fleet_is_read_in_parts() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -272,7 +272,7 @@ fn a_large_fleet_is_read_in_parts() {
     }
 }
 
-/// A clock that was ahead when a storage registered does not hide for how long nobody has heard of it.
+/// A clock that was ahead when a storage registered does not hide how long the storage has been absent.
 #[test]
 fn the_last_contact_is_what_was_noted_last() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -289,14 +289,14 @@ fn the_last_contact_is_what_was_noted_last() {
     assert!(status.last_contact_ms <= now_ms(), "{status:?}");
 }
 
-/// A daemon is told of a request as it is made and when it is complete; what it does then is ask.
+/// A watch wakes a daemon when a request is submitted, and when it becomes complete.
 #[test]
 fn requests_are_told_as_they_are_made() {
     let Some(server) = EtcdServer::shared() else { return };
     let [watching, other] = daemons(server);
     let storage = join(&watching);
     let (sender, receiver) = std::sync::mpsc::channel();
-    // It listens for longer than this test, which does not wait for it.
+    // The watch outlasts this test, so the thread is not joined.
     std::thread::spawn(move || {
         watching.watch(&|| {
             sender.send(()).ok();
