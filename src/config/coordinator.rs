@@ -161,7 +161,7 @@ pub struct CoordinatorWords {
 }
 
 /// The names of the options. `password` is allowed only in a file, and `config` only in a URL.
-const NAMES: [&str; 6] = ["ca", "cert", "key", "user", "password", "config"];
+const OPTION_NAMES: [&str; 6] = ["ca", "cert", "key", "user", "password", "config"];
 
 impl FromStr for CoordinatorWords {
     type Err = Error;
@@ -169,7 +169,7 @@ impl FromStr for CoordinatorWords {
     /// Parses the coordinator that is given on the command line.
     fn from_str(text: &str) -> Result<Self> {
         let mut words = CoordinatorWords::default();
-        words.url(text)?;
+        words.parse_url(text)?;
         if words.value("password").is_some() {
             return Err(invalid(
                 "other users can read a password on the command line: put it in a file and use \
@@ -212,8 +212,8 @@ impl CoordinatorWords {
         match (name.as_str(), value_of(&name, value.trim())?) {
             ("config", _) => Err(invalid("config= cannot be used in a coordinator file")),
             ("coordinator", _) if self.url.is_some() || self.local => Ok(()),
-            ("coordinator", value) => self.url(value),
-            (name, value) => self.option(name, value),
+            ("coordinator", value) => self.parse_url(value),
+            (name, value) => self.set_option(name, value),
         }
     }
 
@@ -264,9 +264,9 @@ impl CoordinatorWords {
         self.options.iter().find(|(known, _)| known == name).map(|(_, value)| value.expose())
     }
 
-    fn option(&mut self, name: &str, value: &str) -> Result<()> {
-        if !NAMES.contains(&name) {
-            return Err(invalid(format!("{name:?} is not one of coordinator, {}", NAMES.join(", "))));
+    fn set_option(&mut self, name: &str, value: &str) -> Result<()> {
+        if !OPTION_NAMES.contains(&name) {
+            return Err(invalid(format!("{name:?} is not one of coordinator, {}", OPTION_NAMES.join(", "))));
         }
         if value.is_empty() {
             return Err(invalid(format!("{name}= has no value")));
@@ -277,7 +277,7 @@ impl CoordinatorWords {
         Ok(())
     }
 
-    fn url(&mut self, text: &str) -> Result<()> {
+    fn parse_url(&mut self, text: &str) -> Result<()> {
         let text = text.trim();
         if text.eq_ignore_ascii_case("local") {
             self.local = true;
@@ -311,7 +311,7 @@ impl CoordinatorWords {
         }
         for option in options.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
-            self.option(name, value)?;
+            self.set_option(name, value)?;
         }
         self.url = Some((endpoints, prefix.to_owned()));
         Ok(())

@@ -74,7 +74,7 @@ impl TenantsFile {
             let line = e.span().map_or(1, line_of);
             file.at_line(line, syntax_error(e.message(), text.lines().nth(line - 1).unwrap_or_default()))
         })?;
-        for (span, name, table) in in_order(tables.get_ref()) {
+        for (span, name, table) in entries_in_file_order(tables.get_ref()) {
             let line = line_of(span);
             let refused = |why: String| file.at_line(line, invalid(why));
             if file.tenants.len() == MAX_TENANTS {
@@ -86,7 +86,7 @@ impl TenantsFile {
             let tenant = Tenant::new(name.as_bytes()).map_err(|e| file.at_line(line, e))?;
             let mut settings = DeclaredSettings::default();
             let mut limits_line = line;
-            for (span, key, value) in in_order(table) {
+            for (span, key, value) in entries_in_file_order(table) {
                 let line = line_of(span);
                 let set = match value.get_ref() {
                     DeValue::String(value) => settings.set(key, value),
@@ -114,7 +114,7 @@ impl TenantsFile {
 }
 
 /// A table's entries in the file's order: the key's position, the key and the value.
-fn in_order<'a>(table: &'a DeTable<'a>) -> Vec<(Range<usize>, &'a str, &'a Spanned<DeValue<'a>>)> {
+fn entries_in_file_order<'a>(table: &'a DeTable<'a>) -> Vec<(Range<usize>, &'a str, &'a Spanned<DeValue<'a>>)> {
     let mut entries: Vec<_> =
         table.iter().map(|(key, value)| (key.span(), &**key.get_ref(), value)).collect();
     entries.sort_by_key(|(span, ..)| span.start);

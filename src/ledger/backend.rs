@@ -27,10 +27,10 @@ use super::commit_slot::{HEADER_BYTES, follow_newest};
 use crate::error::Result;
 
 /// The margin that is preallocated beyond twice the length. A small ledger halves between commits, and then grows twice.
-const MORE_ROOM_BYTES: u64 = 256 << 10;
+const PREALLOCATION_MARGIN_BYTES: u64 = 256 << 10;
 const BLOCK_BYTES: u64 = 4096;
 /// The number of fallocate(2) calls into which a preallocation is divided.
-const PIECES: u64 = 32;
+const PREALLOCATION_PIECES: u64 = 32;
 /// The limit of [`read_ahead`]. A ledger with a full history is smaller.
 const MOST_READ_AHEAD_BYTES: u64 = 64 << 20;
 /// The size of one read-ahead request. The kernel cuts a request to its read-ahead window, which is rarely smaller.
@@ -51,7 +51,7 @@ pub(super) fn read_ahead(file: &File) {
 pub(super) struct Backend {
     file: File,
     /// Whether the preallocation for the next growth has failed. The next sync then tries it again.
-    is_short: AtomicBool,
+    lacks_preallocation: AtomicBool,
     #[cfg(test)]
     pub(super) faults: Arc<super::tests::Faults>,
 }
@@ -65,7 +65,7 @@ impl Backend {
         read_ahead(&file);
         let backend = Backend {
             file,
-            is_short: AtomicBool::new(true),
+            lacks_preallocation: AtomicBool::new(true),
             #[cfg(test)]
             faults: Arc::default(),
         };
@@ -75,22 +75,22 @@ impl Backend {
 
     /// Preallocates the blocks for the next growth beyond the end of the file, if the disk has room for them now.
     fn keep_room(&self) {
-        let is_short = match self.file.metadata().map(|found| found.len()) {
+        let lacks_preallocation = match self.file.metadata().map(|found| found.len()) {
             // The file is being created, and its length is not known yet.
             Ok(0) => false,
             // A filesystem that does not support fallocate(2) is not asked again.
             Ok(len) => self
-                .reserve(len.saturating_mul(2).saturating_add(MORE_ROOM_BYTES))
+                .preallocate(len.saturating_mul(2).saturating_add(PREALLOCATION_MARGIN_BYTES))
                 .is_err_and(|errno| errno != Errno::OPNOTSUPP),
             Err(_) => true,
         };
-        if self.is_short.swap(is_short, Ordering::Relaxed) != is_short {
-            log::debug!("space is reserved for the ledger's next growth: {}", !is_short);
+        if self.lacks_preallocation.swap(lacks_preallocation, Ordering::Relaxed) != lacks_preallocation {
+            log::debug!("space is reserved for the ledger's next growth: {}", !lacks_preallocation);
         }
     }
 
     /// Allocates blocks up to `len` without changing the file's length, so that a partial failure leaves a valid length.
-    fn reserve(&self, len: u64) -> Result<(), Errno> {
+    fn preallocate(&self, len: u64) -> Result<(), Errno> {
         let allocate =
             |offset, bytes| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, bytes);
         let mut owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
@@ -101,7 +101,7 @@ impl Backend {
             Err(errno) => return Err(errno),
         }
         // Piece by piece: XFS gives all of a range or nothing, and when the file shrinks btrfs frees only whole pieces.
-        let mut step = (len / PIECES).next_multiple_of(BLOCK_BYTES).max(BLOCK_BYTES);
+        let mut step = (len / PREALLOCATION_PIECES).next_multiple_of(BLOCK_BYTES).max(BLOCK_BYTES);
         while owned < len {
             match allocate(owned, step) {
                 Ok(()) => owned += step,
@@ -113,15 +113,15 @@ impl Backend {
     }
 
     /// Called before each change of the file, so that tests can inject an error.
-    fn changing(&self) -> io::Result<()> {
+    fn check_injected_fault(&self) -> io::Result<()> {
         #[cfg(test)]
         self.faults.check()?;
-        changing().map_err(|e| io::Error::from_raw_os_error(e.errno()))
+        disk_fail_point().map_err(|e| io::Error::from_raw_os_error(e.errno()))
     }
 }
 
 /// The fail point through which tests outside the process inject such an error.
-fn changing() -> Result<()> {
+fn disk_fail_point() -> Result<()> {
     step!("ledger.disk");
     Ok(())
 }
@@ -140,9 +140,9 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.changing()?;
+        self.check_injected_fault()?;
         if len > self.len()? {
-            match self.reserve(len) {
+            match self.preallocate(len) {
                 Ok(()) | Err(Errno::OPNOTSUPP) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -154,15 +154,15 @@ impl StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.changing()?;
-        if self.is_short.load(Ordering::Relaxed) {
+        self.check_injected_fault()?;
+        if self.lacks_preallocation.load(Ordering::Relaxed) {
             self.keep_room();
         }
         self.file.sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.changing()?;
+        self.check_injected_fault()?;
         self.file.write_all_at(data, offset)
     }
 

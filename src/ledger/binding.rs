@@ -4,10 +4,10 @@
 use redb::{ReadTransaction, TableDefinition, TableError};
 use uuid::Uuid;
 
-use super::database::Outcome;
+use super::database::WriteOutcome;
 use super::failure::corrupt;
 use super::fleet::StorageProgress;
-use super::last_requests::went_backwards;
+use super::last_requests::went_backwards_error;
 use super::local::LocalLedger;
 use super::rules::Member;
 use super::storage::StorageFile;
@@ -28,7 +28,7 @@ struct Binding {
     bumped: Generation,
 }
 
-fn binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
+fn read_binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
     let table = match tx.open_table(COORDINATOR) {
         // The store has never had a coordinator.
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
@@ -61,7 +61,7 @@ impl StorageFile {
         register: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let database = self.database();
-        let bound = database.read(binding)?;
+        let bound = database.read(read_binding)?;
         match (ledger.identity()?, bound) {
             (None, None) => register(),
             (None, Some(bound)) => Err(invalid(format!(
@@ -85,7 +85,7 @@ impl StorageFile {
                 // After a new bump above all that this storage knows, no old marker can cover a future request.
                 let is_vouched_for = bumped > bound.bumped && bumped >= self.highest_known()?;
                 if !is_vouched_for {
-                    self.refuse_an_older(ledger, bound.registered)?;
+                    self.refuse_outdated_ledger(ledger, bound.registered)?;
                 }
                 register()?;
                 self.bind(ledger, bound.ledger, Some(bumped))
@@ -104,12 +104,12 @@ impl StorageFile {
 
     /// Whether this storage has joined a fleet's ledger.
     pub(super) fn is_bound(&self) -> Result<bool> {
-        Ok(self.database().read(binding)?.is_some())
+        Ok(self.database().read(read_binding)?.is_some())
     }
 
     /// The name of the fleet's ledger that this storage has joined, for messages. `None` if its ledger is local.
     pub fn coordinator(&self) -> Result<Option<String>> {
-        Ok(self.database().read(binding)?.map(|bound| bound.name))
+        Ok(self.database().read(read_binding)?.map(|bound| bound.name))
     }
 
     /// Records the binding on the disk. Once the storage has registered, `registered` is the ledger's last bump.
@@ -125,7 +125,7 @@ impl StorageFile {
                 let before = table.insert("bumped", text.as_str())?.map(|before| before.value().to_owned());
                 is_bumped = before.is_some_and(|before| before != text);
                 if is_bumped {
-                    last_requests::forget(tx)?;
+                    last_requests::forget_after_bump(tx)?;
                 }
             }
             // This row shows that the store has been in use, so that a start is refused if the store's data is missing.
@@ -134,19 +134,19 @@ impl StorageFile {
                 let member = Member { token: Uuid::nil(), retired: false };
                 storages.insert(self.database().storage().as_u128(), row::to_text(&member).as_str())?;
             }
-            Ok(Outcome::Changed(is_bumped))
+            Ok(WriteOutcome::Changed(is_bumped))
         })?;
         if is_bumped {
-            self.asked().retain(|_, (_, mark)| *mark == last_requests::MISSED);
+            self.last_requests().retain(|_, (_, mark)| *mark == last_requests::MISSED_MARK);
         }
         Ok(())
     }
 
     /// Refuses a ledger that has lost what this storage has seen. It would reuse those generations for other requests.
-    fn refuse_an_older(&self, ledger: &dyn Ledger, registered: bool) -> Result<()> {
+    fn refuse_outdated_ledger(&self, ledger: &dyn Ledger, registered: bool) -> Result<()> {
         let standing = match ledger.standing(self.identity()) {
             Err(e) if e.kind() == Kind::NotFound && registered => {
-                return Err(went_backwards(ledger, "it does not know this store any more"));
+                return Err(went_backwards_error(ledger, "it does not know this store any more"));
             }
             // The storage has not registered yet, or may not register. The registration that follows handles both cases.
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(()),
@@ -162,7 +162,7 @@ impl StorageFile {
         if standing.highest < known {
             let what =
                 format!("its latest generation is {}, but this store has seen {known}", standing.highest);
-            return Err(went_backwards(ledger, &what));
+            return Err(went_backwards_error(ledger, &what));
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ pub(super) fn follow_newest(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS] & SECOND_IS_PRIMARY);
     let named = slot(header, primary);
     let other = slot(header, primary ^ 1);
-    if whole(named) && whole(other) && transaction_id(other) > transaction_id(named) {
+    if has_valid_checksum(named) && has_valid_checksum(other) && transaction_id(other) > transaction_id(named) {
         header[FLAGS] &= !TWO_PHASE_COMMIT;
     }
 }
@@ -32,7 +32,7 @@ fn slot(header: &[u8], n: usize) -> &[u8] {
     &header[SLOTS[n]..SLOTS[n] + CHECKSUM.end]
 }
 
-fn whole(slot: &[u8]) -> bool {
+fn has_valid_checksum(slot: &[u8]) -> bool {
     xxh3_128_with_seed(&slot[..CHECKSUM.start], 0).to_le_bytes() == slot[CHECKSUM]
 }
 

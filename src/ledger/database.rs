@@ -11,13 +11,13 @@ use redb::{Builder, Durability, ReadTransaction, ReadableDatabase, WriteTransact
 use uuid::Uuid;
 
 use super::backend::Backend;
-use super::failure::{caught, corrupt, is_of_another};
+use super::failure::{catching_redb_panic, corrupt, is_caused_by_earlier_error};
 use super::tables;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
 /// Checks the tables of a storage's ledger.
-type Check = fn(&ReadTransaction, Uuid) -> Result<()>;
+type TableCheck = fn(&ReadTransaction, Uuid) -> Result<()>;
 
 /// An open ledger file.
 ///
@@ -32,7 +32,7 @@ pub struct Database {
     storage: Uuid,
     source: Box<dyn Fn() -> Result<File> + Send + Sync>,
     /// The check of the first open. After an error of the disk, all tables are checked.
-    first_check: Check,
+    first_check: TableCheck,
     /// Device and inode of the file that was opened first.
     file: OnceLock<(u64, u64)>,
     /// The redb handle. It is `None` from an error until the next use reopens the file.
@@ -51,7 +51,7 @@ impl fmt::Debug for Database {
 }
 
 /// The result of the work in a write transaction, which decides whether the transaction is committed.
-pub(super) enum Outcome<T> {
+pub(super) enum WriteOutcome<T> {
     /// The work has changed something, so the transaction is committed.
     Changed(T),
     /// The work has changed nothing, so the transaction is aborted.
@@ -70,7 +70,7 @@ impl Database {
         }
         let database = builder().create_with_backend(Backend::new(file))?;
         let tx = begin(&database)?;
-        tables::found(&tx, storage)?;
+        tables::create_tables(&tx, storage)?;
         tx.commit()?;
         Ok(database.close()?)
     }
@@ -103,7 +103,7 @@ impl Database {
         path: &Path,
         storage: Uuid,
         source: impl Fn() -> Result<File> + Send + Sync + 'static,
-        first_check: Check,
+        first_check: TableCheck,
     ) -> Result<Arc<Database>> {
         let database = Database {
             path: path.to_owned(),
@@ -115,7 +115,7 @@ impl Database {
             #[cfg(test)]
             faults: Arc::default(),
         };
-        database.with(|_| Ok(()), Ok)?;
+        database.transact(|_| Ok(()), Ok)?;
         Ok(Arc::new(database))
     }
 
@@ -131,23 +131,23 @@ impl Database {
     /// Runs `work` in a read transaction. If another transaction's I/O error makes it fail, it runs once more, so that the
     /// caller gets either a result or an error of its own.
     pub(super) fn read<T>(&self, work: impl Fn(&ReadTransaction) -> Result<T>) -> Result<T> {
-        let run = || self.with(|database| database.begin_read().map_err(Into::into), |tx| work(&tx));
+        let run = || self.transact(|database| database.begin_read().map_err(Into::into), |tx| work(&tx));
         match run() {
-            Err(e) if is_of_another(&e) => run(),
+            Err(e) if is_caused_by_earlier_error(&e) => run(),
             done => done,
         }
     }
 
     /// Runs `work` in a write transaction, and commits its changes durably, in two phases. If `work` fails, nothing is
     /// committed. If the commit itself fails, the changes may or may not be on the disk.
-    pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<Outcome<T>>) -> Result<T> {
+    pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<WriteOutcome<T>>) -> Result<T> {
         self.require_in_place()?;
-        let value = self.with(begin, |tx| match work(&tx)? {
-            Outcome::Changed(value) => {
+        let value = self.transact(begin, |tx| match work(&tx)? {
+            WriteOutcome::Changed(value) => {
                 tx.commit()?;
                 Ok(value)
             }
-            Outcome::Unchanged(value) => {
+            WriteOutcome::Unchanged(value) => {
                 tx.abort()?;
                 Ok(value)
             }
@@ -161,15 +161,15 @@ impl Database {
     /// be the only copy of the recorded requests.
     fn require_in_place(&self) -> Result<()> {
         let opened = self.file.get().copied();
-        match (self.source)().and_then(|file| identity_of(&file)) {
+        match (self.source)().and_then(|file| device_and_inode_of(&file)) {
             Ok(named) if opened.is_none_or(|opened| opened == named) => Ok(()),
-            Ok(_) => Err(self.replaced("another file has replaced it")),
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Corrupt) => Err(self.replaced("it is gone")),
+            Ok(_) => Err(self.replaced_error("another file has replaced it")),
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Corrupt) => Err(self.replaced_error("it is gone")),
             Err(e) => Err(e),
         }
     }
 
-    fn replaced(&self, what: &str) -> Error {
+    fn replaced_error(&self, what: &str) -> Error {
         corrupt(format!(
             "the ledger {} was taken away while the daemon was running ({what}), so removals cannot be \
              recorded or acknowledged; move the same file back, or unmount, restore its newest copy and \
@@ -180,27 +180,27 @@ impl Database {
 
     /// Begins a transaction and runs `work` in it. If the transaction cannot begin because of an earlier I/O error, the
     /// file is reopened and the transaction is begun once more.
-    fn with<X, T>(
+    fn transact<X, T>(
         &self,
         begin: impl Fn(&redb::Database) -> Result<X>,
         work: impl FnOnce(X) -> Result<T>,
     ) -> Result<T> {
         let mut work = Some(work);
-        let mut done = self.attempt(&begin, &mut work);
+        let mut done = self.try_transaction(&begin, &mut work);
         if work.is_some() && done.as_ref().is_err_and(|e| matches!(e.kind(), Kind::Io(_))) {
-            done = self.attempt(&begin, &mut work);
+            done = self.try_transaction(&begin, &mut work);
         }
         done
     }
 
-    fn attempt<X, T>(
+    fn try_transaction<X, T>(
         &self,
         begin: impl Fn(&redb::Database) -> Result<X>,
         work: &mut Option<impl FnOnce(X) -> Result<T>>,
     ) -> Result<T> {
         let done = {
-            let database = self.opened()?;
-            caught(|| {
+            let database = self.open_handle()?;
+            catching_redb_panic(|| {
                 let tx = begin(&database)?;
                 let work = work.take().expect("is taken by the one attempt that gets here");
                 work(tx)
@@ -208,17 +208,17 @@ impl Database {
         };
         done.map_err(|e| {
             if matches!(e.kind(), Kind::Io(_) | Kind::NoSpace | Kind::Corrupt) {
-                self.discard();
+                self.close_after_error();
             }
             match e.kind() {
-                Kind::Corrupt => damaged(&self.path, &e),
-                _ if e.is_full_disk() => self.out_of_room(e),
+                Kind::Corrupt => damaged_error(&self.path, &e),
+                _ if e.is_full_disk() => self.explain_full_disk(e),
                 _ => e,
             }
         })
     }
 
-    fn opened(&self) -> Result<MappedRwLockReadGuard<'_, redb::Database>> {
+    fn open_handle(&self) -> Result<MappedRwLockReadGuard<'_, redb::Database>> {
         let mut guard = self.open.read();
         if guard.is_none() {
             drop(guard);
@@ -228,8 +228,8 @@ impl Database {
                     self.require_in_place()?;
                 }
                 let explained =
-                    |e: Error| if e.kind() == Kind::Corrupt { damaged(&self.path, &e) } else { e };
-                *slot = Some(caught(|| self.open_file()).map_err(explained)?);
+                    |e: Error| if e.kind() == Kind::Corrupt { damaged_error(&self.path, &e) } else { e };
+                *slot = Some(catching_redb_panic(|| self.open_file()).map_err(explained)?);
             }
             guard = RwLockWriteGuard::downgrade(slot);
         }
@@ -238,7 +238,7 @@ impl Database {
 
     fn open_file(&self) -> Result<redb::Database> {
         let file = (self.source)()?;
-        let identity = identity_of(&file)?;
+        let identity = device_and_inode_of(&file)?;
         // redb would begin a new ledger in an empty file, and forget every removal.
         if file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len() == 0 {
             return Err(corrupt("it is empty"));
@@ -256,10 +256,10 @@ impl Database {
         Ok(database)
     }
 
-    fn discard(&self) {
+    fn close_after_error(&self) {
         // Close the file under the lock. Otherwise a thread that reopens it could find it still locked.
         let mut slot = self.open.write();
-        let closed = caught(|| {
+        let closed = catching_redb_panic(|| {
             drop(slot.take());
             Ok(())
         });
@@ -269,7 +269,7 @@ impl Database {
         }
     }
 
-    fn out_of_room(&self, e: Error) -> Error {
+    fn explain_full_disk(&self, e: Error) -> Error {
         e.context(format!(
             "the disk of the ledger {} is full (delete files that are not part of the store, or run \
              fencefs evict, and try again)",
@@ -278,7 +278,7 @@ impl Database {
     }
 }
 
-pub(super) fn damaged(path: &Path, what: &Error) -> Error {
+pub(super) fn damaged_error(path: &Path, what: &Error) -> Error {
     corrupt(format!(
         "the ledger {} is damaged or not this store's: {what}; restore the file from a backup of this same \
          store, and do not delete it: it records which removals were requested and applied",
@@ -286,7 +286,7 @@ pub(super) fn damaged(path: &Path, what: &Error) -> Error {
     ))
 }
 
-fn identity_of(file: &File) -> Result<(u64, u64)> {
+fn device_and_inode_of(file: &File) -> Result<(u64, u64)> {
     let found = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?;
     Ok((found.dev(), found.ino()))
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use redb::ReadableTable;
 
 use super::baseline::Baseline;
-use super::database::Outcome;
+use super::database::WriteOutcome;
 use super::fleet::StorageProgress;
-use super::last_requests::MISSED;
+use super::last_requests::MISSED_MARK;
 use super::local::LocalLedger;
 use super::request::Pending;
 use super::storage::StorageFile;
@@ -87,9 +87,9 @@ impl StorageFile {
 
     /// Adds to `standing.pending` the removals that this disk has recorded but not applied, and the ledger has dropped.
     pub(crate) fn add_missed(&self, standing: &mut StorageProgress) {
-        for (scope, (generation, mark)) in self.asked().iter() {
+        for (scope, (generation, mark)) in self.last_requests().iter() {
             let is_pending = |pending: &Pending| pending.scope == *scope && pending.generation >= *generation;
-            if (*generation <= standing.baseline || *mark == MISSED)
+            if (*generation <= standing.baseline || *mark == MISSED_MARK)
                 && !self.covers(scope, *generation)
                 && !standing.pending.iter().any(is_pending)
             {
@@ -104,24 +104,24 @@ impl StorageFile {
         standing.pending.sort_by_key(|pending| pending.generation);
     }
 
-    /// Deletes the applied requests from the table `ASKED` that were missed, or whose generation is at most `last`. An
+    /// Deletes the applied requests from the table `LAST_REQUESTS` that were missed, or whose generation is at most `last`. An
     /// older release would look for them in the ledger, which no longer has them.
     fn drop_applied_requests(&self, last: Generation) -> Result<()> {
-        let mut asked = self.asked().clone();
+        let mut asked = self.last_requests().clone();
         asked.retain(|scope, (generation, mark)| {
-            (*generation <= last || *mark == MISSED) && self.covers(scope, *generation)
+            (*generation <= last || *mark == MISSED_MARK) && self.covers(scope, *generation)
         });
         if asked.is_empty() {
             return Ok(());
         }
         self.database().write(|tx| {
-            let mut table = tx.open_table(tables::ASKED)?;
+            let mut table = tx.open_table(tables::LAST_REQUESTS)?;
             for scope in asked.keys() {
                 table.remove(tables::scope_key(scope))?;
             }
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
-        self.asked().retain(|scope, _| !asked.contains_key(scope));
+        self.last_requests().retain(|scope, _| !asked.contains_key(scope));
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl StorageFile {
     /// The oldest comes first.
     pub(crate) fn deleted_tenants(&self, in_use: &BTreeSet<Tenant>) -> Result<Vec<(Tenant, Generation)>> {
         let waiting = LocalLedger::new(self.database().clone()).unfinished()?;
-        let mut deleted = self.database().read(tables::removed)?.tenants;
+        let mut deleted = self.database().read(tables::latest_removals)?.tenants;
         for tenant in waiting.values().filter_map(Scope::tenant).chain(in_use) {
             deleted.remove(tenant);
         }
@@ -146,7 +146,7 @@ impl StorageFile {
         dropped: &[(Tenant, Generation)],
         in_use: &BTreeSet<Tenant>,
     ) -> Result<()> {
-        let mut staying = self.database().read(tables::removed)?.tenants;
+        let mut staying = self.database().read(tables::latest_removals)?.tenants;
         let mut generation = self.baseline().generation;
         for (tenant, latest) in dropped {
             if staying.get(tenant) == Some(latest) {
@@ -168,7 +168,7 @@ impl StorageFile {
             let mut applied = tx.open_table(tables::APPLIED)?;
             let mut floors = tx.open_table(tables::FLOORS)?;
             let mut watermarks = tx.open_table(tables::WATERMARKS)?;
-            let mut asked = tx.open_table(tables::ASKED)?;
+            let mut asked = tx.open_table(tables::LAST_REQUESTS)?;
             let mut storages = Vec::new();
             for entry in tx.open_table(tables::STORAGES)?.iter()? {
                 storages.push(entry?.0.value());
@@ -190,11 +190,11 @@ impl StorageFile {
                 dropped.push(tenant);
             }
             step!("ledger.drop");
-            Ok(Outcome::Changed(dropped))
+            Ok(WriteOutcome::Changed(dropped))
         })?;
         // Forget the requests before the markers, since a recorded request without its marker would count as missed.
         for &tenant in &dropped {
-            self.asked().remove(&Scope::Tenant(tenant.clone()));
+            self.last_requests().remove(&Scope::Tenant(tenant.clone()));
         }
         self.forget_markers(&dropped);
         Ok(())

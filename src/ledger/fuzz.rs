@@ -7,7 +7,7 @@ use super::rules::Member;
 pub fn row(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(request) = row::to_request(7, text) {
-        let again = row::to_request(7, &row::of_request(&request)).expect("it was made here");
+        let again = row::to_request(7, &row::request_to_text(&request)).expect("it was made here");
         assert_eq!(again, request);
     }
     drop(row::from_text::<Member>(text));

@@ -10,20 +10,20 @@ use redb::WriteTransaction;
 use uuid::Uuid;
 
 use super::Ledger;
-use super::database::Outcome;
+use super::database::WriteOutcome;
 use super::fleet::StorageProgress;
 use super::local::raise_floor;
 use super::storage::StorageFile;
-use super::tables::{self, ASKED, LastRequests};
+use super::tables::{self, LAST_REQUESTS, LastRequests};
 use crate::error::{Error, Kind, Result};
 use crate::scope::{Generation, Scope};
 
 /// The mark of a removal that this disk has missed, and that the ledger had dropped when the disk noted it.
-pub(super) const MISSED: Uuid = Uuid::nil();
+pub(super) const MISSED_MARK: Uuid = Uuid::nil();
 
 /// Forgets the recorded requests after a `fencefs bump`. Missed removals stay, because no ledger asks for them again.
-pub(super) fn forget(tx: &WriteTransaction) -> Result<()> {
-    Ok(tx.open_table(ASKED)?.retain(|_, (_, mark)| mark == MISSED.as_u128())?)
+pub(super) fn forget_after_bump(tx: &WriteTransaction) -> Result<()> {
+    Ok(tx.open_table(LAST_REQUESTS)?.retain(|_, (_, mark)| mark == MISSED_MARK.as_u128())?)
 }
 
 impl StorageFile {
@@ -31,11 +31,11 @@ impl StorageFile {
     pub fn note_asked(&self, standing: &StorageProgress) -> Result<()> {
         let mut now = LastRequests::new();
         for pending in &standing.pending {
-            let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED);
+            let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED_MARK);
             now.insert(pending.scope.clone(), (pending.generation, mark));
         }
         let is_known =
-            |(scope, request): (&Scope, &(Generation, Uuid))| self.asked().get(scope) == Some(request);
+            |(scope, request): (&Scope, &(Generation, Uuid))| self.last_requests().get(scope) == Some(request);
         if now.iter().all(is_known) || !self.is_bound()? {
             return Ok(());
         }
@@ -48,21 +48,21 @@ impl StorageFile {
             for asked in &standing.pending {
                 raise_floor(tx, &asked.scope, asked.mode, asked.generation)?;
             }
-            let mut table = tx.open_table(ASKED)?;
+            let mut table = tx.open_table(LAST_REQUESTS)?;
             for (scope, (generation, mark)) in &now {
                 table.insert(tables::scope_key(scope), (generation.0, mark.as_u128()))?;
             }
             step!("ledger.asked");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
-        self.asked().extend(now);
+        self.last_requests().extend(now);
         Ok(())
     }
 
     /// The generation of the last recorded request of the fleet for each scope. `None` if the storage's ledger is local.
     pub fn asked_elsewhere(&self) -> Result<Option<Vec<(Scope, Generation)>>> {
         let asked =
-            self.asked().iter().map(|(scope, (generation, _))| (scope.clone(), *generation)).collect();
+            self.last_requests().iter().map(|(scope, (generation, _))| (scope.clone(), *generation)).collect();
         Ok(self.is_bound()?.then_some(asked))
     }
 
@@ -71,9 +71,9 @@ impl StorageFile {
     /// # Errors
     /// [`Kind::Stale`] if the ledger went backwards; the errors of reading the ledger.
     pub fn require_no_loss(&self, ledger: &dyn Ledger, standing: &StorageProgress) -> Result<()> {
-        let asked = self.asked().clone();
+        let asked = self.last_requests().clone();
         for (scope, (generation, mark)) in asked {
-            if standing.acked.covers(&scope, generation) || generation <= standing.baseline || mark == MISSED
+            if standing.acked.covers(&scope, generation) || generation <= standing.baseline || mark == MISSED_MARK
             {
                 continue;
             }
@@ -89,7 +89,7 @@ impl StorageFile {
                      this store has seen",
                     standing.highest
                 );
-                return Err(went_backwards(ledger, &what));
+                return Err(went_backwards_error(ledger, &what));
             }
         }
         Ok(())
@@ -97,7 +97,7 @@ impl StorageFile {
 }
 
 /// The error for a ledger that has lost something which this storage has seen in it.
-pub(super) fn went_backwards(ledger: &dyn Ledger, what: &str) -> Error {
+pub(super) fn went_backwards_error(ledger: &dyn Ledger, what: &str) -> Error {
     Error::new(
         Kind::Stale,
         format!(

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use redb::{ReadableTable, ReadableTableMetadata, Table, WriteTransaction};
 use uuid::Uuid;
 
-use super::database::{Database, Outcome};
+use super::database::{Database, WriteOutcome};
 use super::failure::corrupt;
 use super::fleet::StorageProgress;
 use super::markers::Applied;
@@ -59,10 +59,10 @@ impl Ledger for LocalLedger {
         self.database.write(|tx| {
             let mut sequence = tx.open_table(tables::SEQUENCE)?;
             if tables::sequence(&sequence)? >= least {
-                return Ok(Outcome::Unchanged(()));
+                return Ok(WriteOutcome::Unchanged(()));
             }
             sequence.insert((), least.0)?;
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })
     }
 
@@ -76,10 +76,10 @@ impl Ledger for LocalLedger {
                 let key = (storage.as_u128(), tables::GLOBAL);
                 tx.open_table(tables::WATERMARKS)?.insert(key, highest.0)?;
             }
-            let member = Member::registered(before, known, next)?;
+            let member = Member::after_registration(before, known, next)?;
             storages.insert(storage.as_u128(), row::to_text(&member).as_str())?;
             step!("ledger.register");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })
     }
 
@@ -88,9 +88,9 @@ impl Ledger for LocalLedger {
         let submitted = self.database.write(|tx| {
             if let Some(id) = id {
                 let tables =
-                    [tables::WAITING, tables::COMPLETE, tables::PAST].map(|table| tx.open_table(table));
-                if let Some(request) = by_id(&tx.open_table(tables::IDS)?, tables, id)? {
-                    return Ok(Outcome::Unchanged(rules::answered(request, scope, mode)?));
+                    [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID].map(|table| tx.open_table(table));
+                if let Some(request) = request_by_id(&tx.open_table(tables::IDS)?, tables, id)? {
+                    return Ok(WriteOutcome::Unchanged(rules::answered(request, scope, mode)?));
                 }
             }
             let mut sequence = tx.open_table(tables::SEQUENCE)?;
@@ -102,11 +102,11 @@ impl Ledger for LocalLedger {
             }
             let scope = scope.clone();
             let id = id.map(ToOwned::to_owned);
-            let request = Request::made(generation, scope, mode, id, targets(tx)?, now_ms());
-            RequestTables::of(tx)?.put(&request)?;
+            let request = Request::new(generation, scope, mode, id, targets(tx)?, now_ms());
+            RequestTables::open(tx)?.put(&request)?;
             drop_oldest(tx, self.kept)?;
             step!("ledger.submit");
-            Ok(Outcome::Changed(Submitted { request, fresh: true }))
+            Ok(WriteOutcome::Changed(Submitted { request, fresh: true }))
         })?;
         step!("ledger.submitted");
         Ok(submitted)
@@ -114,7 +114,7 @@ impl Ledger for LocalLedger {
 
     fn standing(&self, storage: Uuid) -> Result<StorageProgress> {
         self.database.read(|tx| {
-            Member::live(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
+            Member::require_active(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
             let mut floors = Vec::new();
             for entry in tx.open_table(tables::FLOORS)?.iter()? {
                 let (scope, floor) = entry?;
@@ -129,14 +129,14 @@ impl Ledger for LocalLedger {
 
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
         self.database.write(|tx| {
-            Member::live(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
+            Member::require_active(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
             let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
             let mut watermarks = tx.open_table(tables::WATERMARKS)?;
-            let marks = marks_for(&watermarks, storage, scope)?;
-            let mut requests = RequestTables::of(tx)?;
+            let marks = covering_watermarks(&watermarks, storage, scope)?;
+            let mut requests = RequestTables::open(tx)?;
             let kept = requests.get(generation)?;
             if !rules::advances(scope, generation, highest, kept.as_ref(), &marks)? {
-                return Ok(Outcome::Unchanged(()));
+                return Ok(WriteOutcome::Unchanged(()));
             }
             watermarks.insert((storage.as_u128(), tables::scope_key(scope)), generation.0)?;
             // The requests up to the previous watermark were acknowledged earlier, so only the later ones need an update.
@@ -148,7 +148,7 @@ impl Ledger for LocalLedger {
                 }
             }
             step!("ledger.ack");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
         step!("ledger.acked");
         Ok(())
@@ -157,19 +157,19 @@ impl Ledger for LocalLedger {
     fn note_failure(&self, generation: Generation, error: &str) -> Result<()> {
         self.database.write(|tx| {
             let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
-            let mut requests = RequestTables::of(tx)?;
+            let mut requests = RequestTables::open(tx)?;
             match requests.get(generation)? {
                 Some(mut request) if request.state != RequestState::Complete => {
-                    request.fail(error, now_ms());
+                    request.record_failure(error, now_ms());
                     requests.put(&request)?;
                 }
                 None if generation > highest || generation == Generation(0) => {
-                    return Err(rules::no_such(generation));
+                    return Err(rules::no_such_generation(generation));
                 }
-                _ => return Ok(Outcome::Unchanged(())),
+                _ => return Ok(WriteOutcome::Unchanged(())),
             }
             step!("ledger.note");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })
     }
 
@@ -177,8 +177,8 @@ impl Ledger for LocalLedger {
         self.database.read(|tx| match name {
             RequestName::Id(id) => {
                 let tables =
-                    [tables::WAITING, tables::COMPLETE, tables::PAST].map(|table| tx.open_table(table));
-                by_id(&tx.open_table(tables::IDS)?, tables, id)?.ok_or_else(|| rules::no_such_id(id))
+                    [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID].map(|table| tx.open_table(table));
+                request_by_id(&tx.open_table(tables::IDS)?, tables, id)?.ok_or_else(|| rules::no_such_id(id))
             }
             RequestName::Generation(generation) => {
                 for table in [tables::WAITING, tables::COMPLETE] {
@@ -188,7 +188,7 @@ impl Ledger for LocalLedger {
                 }
                 let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
                 Err(if *generation > highest || *generation == Generation(0) {
-                    rules::no_such(*generation)
+                    rules::no_such_generation(*generation)
                 } else {
                     let sentence = format!("request {generation} was complete and is no longer kept");
                     Error::new(Kind::NotFound, sentence)
@@ -226,13 +226,13 @@ impl Ledger for LocalLedger {
     fn forget(&self, storage: Uuid) -> Result<()> {
         self.database.write(|tx| {
             let mut storages = tx.open_table(tables::STORAGES)?;
-            let member = Member::known(tables::member(&storages, storage)?, storage)?;
+            let member = Member::require_registered(tables::member(&storages, storage)?, storage)?;
             if member.retired {
-                return Ok(Outcome::Unchanged(()));
+                return Ok(WriteOutcome::Unchanged(()));
             }
             let retired = row::to_text(&Member { retired: true, ..member });
             storages.insert(storage.as_u128(), retired.as_str())?;
-            let mut requests = RequestTables::of(tx)?;
+            let mut requests = RequestTables::open(tx)?;
             for mut request in requests.waiting_between(Generation(0), Generation(u64::MAX))? {
                 if request.waits_for(storage) {
                     request.retire(storage, now_ms());
@@ -240,7 +240,7 @@ impl Ledger for LocalLedger {
                 }
             }
             step!("ledger.forget");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })
     }
 }
@@ -252,7 +252,7 @@ struct RequestTables<'tx> {
 }
 
 impl<'tx> RequestTables<'tx> {
-    fn of(tx: &'tx WriteTransaction) -> Result<Self> {
+    fn open(tx: &'tx WriteTransaction) -> Result<Self> {
         Ok(RequestTables {
             waiting: tx.open_table(tables::WAITING)?,
             complete: tx.open_table(tables::COMPLETE)?,
@@ -268,7 +268,7 @@ impl<'tx> RequestTables<'tx> {
 
     fn put(&mut self, request: &Request) -> Result<()> {
         let generation = request.generation.0;
-        let text = row::of_request(request);
+        let text = row::request_to_text(request);
         if request.state == RequestState::Complete {
             self.waiting.remove(generation)?;
             self.complete.insert(generation, text.as_str())?;
@@ -289,7 +289,7 @@ fn get(table: &impl ReadableTable<u64, &'static str>, generation: Generation) ->
 }
 
 /// Finds the request that was submitted with `id`, in full or in its reduced form.
-fn by_id<T: ReadableTable<u64, &'static str>>(
+fn request_by_id<T: ReadableTable<u64, &'static str>>(
     ids: &impl ReadableTable<&'static str, u64>,
     tables: [Result<T, redb::TableError>; 3],
     id: &str,
@@ -339,7 +339,7 @@ fn targets(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
 }
 
 /// The two watermarks of a storage that can cover a request of `scope`: that scope's own and the global one.
-fn marks_for(
+fn covering_watermarks(
     watermarks: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,
     scope: &Scope,
@@ -356,16 +356,16 @@ fn marks_for(
 /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all.
 fn drop_oldest(tx: &WriteTransaction, kept: HistoryLimits) -> Result<()> {
     let mut complete = tx.open_table(tables::COMPLETE)?;
-    let mut past = tx.open_table(tables::PAST)?;
+    let mut past = tx.open_table(tables::DROPPED_WITH_ID)?;
     let mut ids = tx.open_table(tables::IDS)?;
     for _ in 0..limits::DROPPED_AT_ONCE {
-        let Some(request) = pop_beyond(&mut complete, kept.requests)? else { break };
+        let Some(request) = pop_oldest_over_limit(&mut complete, kept.requests)? else { break };
         if request.id.is_some() {
-            past.insert(request.generation.0, row::of_request(&request.reduced()).as_str())?;
+            past.insert(request.generation.0, row::request_to_text(&request.without_storages()).as_str())?;
         }
     }
     for _ in 0..limits::DROPPED_AT_ONCE {
-        let Some(request) = pop_beyond(&mut past, kept.ids)? else { break };
+        let Some(request) = pop_oldest_over_limit(&mut past, kept.ids)? else { break };
         if let Some(id) = request.id {
             ids.remove(id.as_str())?;
         }
@@ -374,7 +374,7 @@ fn drop_oldest(tx: &WriteTransaction, kept: HistoryLimits) -> Result<()> {
 }
 
 /// Removes and returns the oldest request of a table, if the table has more than `most`.
-fn pop_beyond(table: &mut Table<u64, &'static str>, most: u64) -> Result<Option<Request>> {
+fn pop_oldest_over_limit(table: &mut Table<u64, &'static str>, most: u64) -> Result<Option<Request>> {
     if table.len()? <= most {
         return Ok(None);
     }

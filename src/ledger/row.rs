@@ -28,7 +28,7 @@ struct RequestRow {
     completed_ms: Option<u64>,
 }
 
-pub(super) fn of_request(request: &Request) -> String {
+pub(super) fn request_to_text(request: &Request) -> String {
     let request = request.clone();
     to_text(&RequestRow {
         scope: request.scope.word().to_owned(),

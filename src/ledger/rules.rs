@@ -20,7 +20,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Returns a storage's new registration, with the token `next`. Fails if it is retired, or its token is not in `known`.
-    pub(super) fn registered(before: Option<Member>, known: &[Token], next: Token) -> Result<Member> {
+    pub(super) fn after_registration(before: Option<Member>, known: &[Token], next: Token) -> Result<Member> {
         match before {
             Some(member) if member.retired => Err(Error::new(
                 Kind::Stale,
@@ -36,8 +36,8 @@ impl Member {
     }
 
     /// Returns the registration, or an error if the storage never registered or is retired.
-    pub(super) fn live(member: Option<Member>, storage: Uuid) -> Result<Member> {
-        let member = Member::known(member, storage)?;
+    pub(super) fn require_active(member: Option<Member>, storage: Uuid) -> Result<Member> {
+        let member = Member::require_registered(member, storage)?;
         if member.retired {
             return Err(Error::new(
                 Kind::Stale,
@@ -48,7 +48,7 @@ impl Member {
     }
 
     /// Returns the registration, or an error if the storage never registered.
-    pub(super) fn known(member: Option<Member>, storage: Uuid) -> Result<Member> {
+    pub(super) fn require_registered(member: Option<Member>, storage: Uuid) -> Result<Member> {
         member.ok_or_else(|| {
             let why = format!(
                 "storage {storage} never registered (fencefs status shows the IDs of those that did)"
@@ -112,7 +112,7 @@ pub(super) fn advances(
     marks: &Applied,
 ) -> Result<bool> {
     if generation == Generation(0) || generation > highest {
-        return Err(no_such(generation));
+        return Err(no_such_generation(generation));
     }
     let covered = marks.covers(scope, generation);
     if kept.map_or(!covered, |request| request.scope != *scope) {
@@ -131,7 +131,7 @@ pub(super) fn advances(
     Ok(!covered)
 }
 
-pub(super) fn no_such(generation: Generation) -> Error {
+pub(super) fn no_such_generation(generation: Generation) -> Error {
     let why = format!("no request has generation {generation} (fencefs requests lists them)");
     Error::new(Kind::NotFound, why)
 }
@@ -143,7 +143,7 @@ pub(super) fn no_such_id(id: &str) -> Error {
 
 /// Refuses a request id that is empty or too long, or has an invisible character.
 pub(super) fn check_id(id: Option<&str>) -> Result<()> {
-    if id.is_some_and(|id| id.contains(is_unseen)) {
+    if id.is_some_and(|id| id.contains(is_invisible)) {
         return Err(invalid(
             "an id must not contain spaces, control characters or invisible formatting characters",
         ));
@@ -159,7 +159,7 @@ pub(super) fn check_id(id: Option<&str>) -> Result<()> {
 
 /// Whether `c` is whitespace, a control character or an invisible formatting character. With these, two different ids could
 /// look alike, and an id could forge the output of a listing.
-fn is_unseen(c: char) -> bool {
+fn is_invisible(c: char) -> bool {
     c.is_whitespace() || printable::is_hidden(c)
 }
 
@@ -178,7 +178,7 @@ pub(super) fn answered(request: Request, scope: &Scope, mode: Mode) -> Result<Su
 
 impl Request {
     /// Creates a request. It is complete at once if it has no targets.
-    pub(super) fn made(
+    pub(super) fn new(
         generation: Generation,
         scope: Scope,
         mode: Mode,
@@ -222,14 +222,14 @@ impl Request {
     }
 
     /// Records a failed attempt to apply this request.
-    pub(super) fn fail(&mut self, error: &str, now_ms: u64) {
+    pub(super) fn record_failure(&mut self, error: &str, now_ms: u64) {
         self.state = RequestState::Failed;
         (self.last_error, self.failed_ms) = (Some(error.to_owned()), Some(now_ms));
         self.failed_attempts += 1;
     }
 
     /// The request without its lists of storages, which is enough to answer a repeated submission of its id.
-    pub(super) fn reduced(self) -> Request {
+    pub(super) fn without_storages(self) -> Request {
         Request { targets: Vec::new(), acked: Vec::new(), retired: Vec::new(), ..self }
     }
 

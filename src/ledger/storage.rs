@@ -7,7 +7,7 @@ use redb::{ReadableTable, WriteTransaction};
 use uuid::Uuid;
 
 use super::baseline::Baseline;
-use super::database::{Database, Outcome};
+use super::database::{Database, WriteOutcome};
 use super::markers::Applied;
 use super::tables::{self, LastRequests};
 use super::{Ledger, Token};
@@ -29,8 +29,8 @@ pub struct StorageFile {
     /// The mark (random ID) of the fleet's baseline that this process adopted last. Locked while it adopts one.
     pub(super) followed_baseline: Mutex<Option<Uuid>>,
     tokens: Mutex<Tokens>,
-    /// The last request of the fleet for each scope: a copy of the table `ASKED`.
-    asked: Mutex<LastRequests>,
+    /// The last request of the fleet for each scope: a copy of the table `LAST_REQUESTS`.
+    last_requests: Mutex<LastRequests>,
 }
 
 /// Every token that the ledger may have for this storage, oldest first. There are several if replies were lost.
@@ -38,7 +38,7 @@ pub struct StorageFile {
 struct Tokens {
     known: Vec<Token>,
     /// Whether this process made the last token, and may therefore offer it again.
-    own: bool,
+    last_is_own: bool,
 }
 
 impl StorageFile {
@@ -49,9 +49,9 @@ impl StorageFile {
             for entry in tx.open_table(tables::TOKENS)?.iter()? {
                 known.push(Uuid::from_u128(entry?.1.value()));
             }
-            Ok((tables::applied(&tx.open_table(tables::APPLIED)?)?, known, tables::asked(tx)?))
+            Ok((tables::applied(&tx.open_table(tables::APPLIED)?)?, known, tables::last_requests(tx)?))
         })?;
-        let tokens = Mutex::new(Tokens { known, own: false });
+        let tokens = Mutex::new(Tokens { known, last_is_own: false });
         let identity = database.read(tables::new_identity)?.unwrap_or(database.storage());
         Ok(StorageFile {
             identity: RwLock::new(identity),
@@ -61,7 +61,7 @@ impl StorageFile {
             applied: RwLock::new(Arc::new(applied)),
             before_joining: RwLock::default(),
             tokens,
-            asked: Mutex::new(asked),
+            last_requests: Mutex::new(asked),
         })
     }
 
@@ -77,9 +77,9 @@ impl StorageFile {
         self.database.write(|tx| {
             tx.open_table(tables::IDENTITY)?.insert(tables::NEW_IDENTITY, identity.to_string().as_str())?;
             replace_tokens(tx, &[token])?;
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
-        *tokens = Tokens { known: vec![token], own: false };
+        *tokens = Tokens { known: vec![token], last_is_own: false };
         *self.identity.write() = identity;
         Ok(())
     }
@@ -88,8 +88,8 @@ impl StorageFile {
         &self.database
     }
 
-    pub(super) fn asked(&self) -> MutexGuard<'_, LastRequests> {
-        self.asked.lock()
+    pub(super) fn last_requests(&self) -> MutexGuard<'_, LastRequests> {
+        self.last_requests.lock()
     }
 
     /// The storage's markers, all of which are durable.
@@ -131,7 +131,7 @@ impl StorageFile {
         self.database.write(|tx| {
             tables::replace_baseline(tx, &raised)?;
             step!("ledger.baseline");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
         *self.baseline.write() = Arc::new(raised);
         let baseline = self.baseline();
@@ -150,7 +150,7 @@ impl StorageFile {
     /// Whether a request has been applied, also if its marker was dropped since.
     pub(crate) fn is_over(&self, scope: &Scope, generation: Generation) -> bool {
         let is_dropped =
-            |tenant| generation <= self.baseline().of(tenant) && !self.asked().contains_key(scope);
+            |tenant| generation <= self.baseline().of(tenant) && !self.last_requests().contains_key(scope);
         self.covers(scope, generation) || scope.tenant().is_some_and(is_dropped)
     }
 
@@ -166,12 +166,12 @@ impl StorageFile {
             let key = tables::scope_key(scope);
             let before = applied.get(key)?.map_or(0, |entry| entry.value());
             if before >= generation.0 {
-                return Ok(Outcome::Unchanged(()));
+                return Ok(WriteOutcome::Unchanged(()));
             }
             applied.insert(key, generation.0)?;
             tables::note_deleted(tx, scope, generation, deleted)?;
             step!("ledger.marker");
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
         step!("ledger.marked");
         Arc::make_mut(&mut *self.applied.write()).advance(scope, generation);
@@ -190,7 +190,7 @@ impl StorageFile {
             for (scope, generation) in &newer {
                 applied.insert(tables::scope_key(scope), generation.0)?;
             }
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })?;
         let mut applied = self.applied.write();
         for (scope, generation) in &newer {
@@ -222,14 +222,14 @@ impl StorageFile {
         let mut tokens = self.tokens.lock();
         let full = tokens.known.len() >= limits::OPEN_TOKENS;
         if let Some(last) = tokens.known.last()
-            && (tokens.own || full)
+            && (tokens.last_is_own || full)
         {
             return Ok(*last);
         }
         let next = Uuid::new_v4();
         let known: Vec<Token> = tokens.known.iter().copied().chain([next]).collect();
         self.write_tokens(&known)?;
-        *tokens = Tokens { known, own: true };
+        *tokens = Tokens { known, last_is_own: true };
         Ok(next)
     }
 
@@ -238,14 +238,14 @@ impl StorageFile {
         let mut tokens = self.tokens.lock();
         self.write_tokens(&[token])?;
         // The next registration must offer a new token, so that a copy of the disk with this one is detected.
-        *tokens = Tokens { known: vec![token], own: false };
+        *tokens = Tokens { known: vec![token], last_is_own: false };
         Ok(())
     }
 
     fn write_tokens(&self, known: &[Token]) -> Result<()> {
         self.database.write(|tx| {
             replace_tokens(tx, known)?;
-            Ok(Outcome::Changed(()))
+            Ok(WriteOutcome::Changed(()))
         })
     }
 }

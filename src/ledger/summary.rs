@@ -12,8 +12,8 @@ use uuid::Uuid;
 use super::backend::read_ahead;
 use super::baseline::Baseline;
 use super::commit_slot::{HEADER_BYTES, follow_newest};
-use super::database::{builder, damaged};
-use super::failure::{caught, corrupt};
+use super::database::{builder, damaged_error};
+use super::failure::{catching_redb_panic, corrupt};
 use super::markers::Applied;
 use super::overlay::Overlay;
 use super::tables;
@@ -38,24 +38,24 @@ pub struct LedgerSummary {
 /// # Errors
 /// [`Kind::Corrupt`] if the file is damaged or is not this storage's ledger.
 pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
-    look_at(path, storage, || copy_of(file))
+    summarise(path, storage, || copy_of(file))
 }
 
 /// Like [`look`], without the cost of a copy. The caller must hold the store's lock, so that nobody writes the file.
 pub(crate) fn look_in_place(path: &Path, storage: Uuid, file: File) -> Result<LedgerSummary> {
-    look_at(path, storage, || overlay_of(file))
+    summarise(path, storage, || overlay_of(file))
 }
 
-fn look_at<B: StorageBackend>(
+fn summarise<B: StorageBackend>(
     path: &Path,
     storage: Uuid,
     view: impl FnOnce() -> Result<B>,
 ) -> Result<LedgerSummary> {
-    let seen = caught(|| {
+    let seen = catching_redb_panic(|| {
         let database = builder().create_with_backend(view()?)?;
-        known(&database, storage)
+        read_summary(&database, storage)
     });
-    seen.map_err(|e| if e.kind() == Kind::Corrupt { damaged(path, &e) } else { e })
+    seen.map_err(|e| if e.kind() == Kind::Corrupt { damaged_error(path, &e) } else { e })
 }
 
 fn length_of(file: &File) -> Result<u64> {
@@ -95,10 +95,10 @@ fn copy_of(file: &File) -> Result<InMemoryBackend> {
     Ok(copy)
 }
 
-fn known(database: &redb::Database, storage: Uuid) -> Result<LedgerSummary> {
+fn read_summary(database: &redb::Database, storage: Uuid) -> Result<LedgerSummary> {
     let tx = database.begin_read()?;
     tables::check(&tx, storage)?;
-    let removed = tables::removed(&tx)?;
+    let removed = tables::latest_removals(&tx)?;
     let baseline = tables::baseline(&tx)?;
     Ok(LedgerSummary { removed, baseline, registered: !tx.open_table(tables::STORAGES)?.is_empty()? })
 }

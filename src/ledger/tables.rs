@@ -41,7 +41,7 @@ pub(super) const WAITING: TableDefinition<u64, &str> = TableDefinition::new("wai
 /// The complete requests, by generation. The oldest are dropped.
 pub(super) const COMPLETE: TableDefinition<u64, &str> = TableDefinition::new("complete");
 /// The reduced form of the requests that were dropped from [`COMPLETE`] and had an id.
-pub(super) const PAST: TableDefinition<u64, &str> = TableDefinition::new("past");
+pub(super) const DROPPED_WITH_ID: TableDefinition<u64, &str> = TableDefinition::new("past");
 /// Maps a request's id to its generation.
 pub(super) const IDS: TableDefinition<&str, u64> = TableDefinition::new("ids");
 
@@ -51,7 +51,7 @@ const FORMAT: &str = "1";
 /// The key of the global scope: no tenant has this name.
 pub(super) const GLOBAL: &str = "*";
 /// Sorts after the key of every scope, and so serves as the end of a range.
-const BEYOND: &str = "\x7f";
+const AFTER_ALL_SCOPES: &str = "\x7f";
 
 pub(super) fn scope_key(scope: &Scope) -> &str {
     scope.tenant().map_or(GLOBAL, Tenant::as_str)
@@ -65,7 +65,7 @@ pub(super) fn to_scope(key: &str) -> Result<Scope> {
 }
 
 /// Creates the tables of a new file.
-pub(super) fn found(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
+pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
     let mut identity = tx.open_table(IDENTITY)?;
     identity.insert("format", FORMAT)?;
     identity.insert("storage", storage.to_string().as_str())?;
@@ -77,7 +77,7 @@ pub(super) fn found(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
     tx.open_table(WATERMARKS)?;
     tx.open_table(WAITING)?;
     tx.open_table(COMPLETE)?;
-    tx.open_table(PAST)?;
+    tx.open_table(DROPPED_WITH_ID)?;
     tx.open_table(IDS)?;
     Ok(())
 }
@@ -108,7 +108,7 @@ pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     for entry in tx.open_table(WATERMARKS)?.iter()? {
         to_scope(entry?.0.value().1)?;
     }
-    for table in [WAITING, COMPLETE, PAST] {
+    for table in [WAITING, COMPLETE, DROPPED_WITH_ID] {
         requests_in(tx.open_table(table)?.iter()?).try_for_each(|request| request.map(drop))?;
     }
     for entry in tx.open_table(IDS)?.iter()? {
@@ -161,7 +161,7 @@ pub(super) fn applied(table: &impl ReadableTable<&'static str, u64>) -> Result<A
 }
 
 /// The highest generation that was applied or requested for each scope.
-pub(super) fn removed(tx: &ReadTransaction) -> Result<Applied> {
+pub(super) fn latest_removals(tx: &ReadTransaction) -> Result<Applied> {
     let mut removed = applied(&tx.open_table(APPLIED)?)?;
     for entry in tx.open_table(FLOORS)?.iter()? {
         let (scope, floor) = entry?;
@@ -171,7 +171,7 @@ pub(super) fn removed(tx: &ReadTransaction) -> Result<Applied> {
     Ok(removed)
 }
 
-/// The requests in a range of [`WAITING`], [`COMPLETE`] or [`PAST`].
+/// The requests in a range of [`WAITING`], [`COMPLETE`] or [`DROPPED_WITH_ID`].
 pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<Item = Result<Request>> {
     range.map(|entry| {
         let (generation, text) = entry?;
@@ -186,7 +186,7 @@ pub(super) fn watermarks(
 ) -> Result<Applied> {
     let storage = storage.as_u128();
     let mut marks = Applied::default();
-    for entry in table.range((storage, "")..(storage, BEYOND))? {
+    for entry in table.range((storage, "")..(storage, AFTER_ALL_SCOPES))? {
         let (key, generation) = entry?;
         marks.advance(&to_scope(key.value().1)?, Generation(generation.value()));
     }
@@ -202,13 +202,13 @@ pub(super) fn member(
 }
 
 /// Maps a scope to the generation and the mark (random ID) of the fleet's last request. Unused with a local ledger.
-pub(super) const ASKED: TableDefinition<&str, (u64, u128)> = TableDefinition::new("asked");
+pub(super) const LAST_REQUESTS: TableDefinition<&str, (u64, u128)> = TableDefinition::new("asked");
 
 /// The generation and the mark (random ID) of the fleet's last request for each scope.
 pub(super) type LastRequests = BTreeMap<Scope, (Generation, Uuid)>;
 
-pub(super) fn asked(tx: &ReadTransaction) -> Result<LastRequests> {
-    let table = match tx.open_table(ASKED) {
+pub(super) fn last_requests(tx: &ReadTransaction) -> Result<LastRequests> {
+    let table = match tx.open_table(LAST_REQUESTS) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(LastRequests::new()),
         opened => opened?,
     };
@@ -222,7 +222,7 @@ pub(super) fn asked(tx: &ReadTransaction) -> Result<LastRequests> {
 }
 
 /// Maps an applied removal's generation to its scope and its count of deleted records. The first removal creates it.
-pub(super) const DELETED: TableDefinition<u64, (&str, u64)> = TableDefinition::new("deleted");
+pub(super) const DELETED_COUNTS: TableDefinition<u64, (&str, u64)> = TableDefinition::new("deleted");
 
 /// Records how many records a removal has deleted, and drops the oldest counts beyond the limit.
 pub(super) fn note_deleted(
@@ -231,7 +231,7 @@ pub(super) fn note_deleted(
     generation: Generation,
     records: u64,
 ) -> Result<()> {
-    let mut table = tx.open_table(DELETED)?;
+    let mut table = tx.open_table(DELETED_COUNTS)?;
     table.insert(generation.0, (tables::scope_key(scope), records))?;
     while table.len()? > limits::KEPT_REQUESTS {
         table.pop_first()?;

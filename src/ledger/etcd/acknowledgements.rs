@@ -19,7 +19,7 @@ use super::failure::corrupt;
 use super::keys::{self, number};
 use super::members::require_token;
 use super::rows::{self, DoneRow, FailRow, RequestRow, SessionRow, StorageRow};
-use super::watermarks::no_member;
+use super::watermarks::not_a_member_error;
 use super::wire::{Compare, Int, KeyValue, Op, Range, RangeResponse};
 use crate::config::limits;
 use crate::error::{Error, Result};
@@ -27,7 +27,7 @@ use crate::ledger::fleet::StorageProgress;
 use crate::ledger::local::now_ms;
 use crate::ledger::markers::Applied;
 use crate::ledger::row;
-use crate::ledger::rules::{self, Member, no_such};
+use crate::ledger::rules::{self, Member, no_such_generation};
 use crate::scope::{Generation, Scope};
 
 impl EtcdLedger {
@@ -36,14 +36,14 @@ impl EtcdLedger {
     pub(super) fn standing_of(&self, storage: Uuid) -> Result<StorageProgress> {
         let (same, known) = self.standings.lock().get(&storage).cloned().unzip();
         let standing = match self.read_unless(same.unwrap_or_default(), self.standing_ranges(storage))? {
-            Some(found) => self.stands(storage, &found)?,
+            Some(found) => self.check_and_cache_standing(storage, &found)?,
             None => {
                 known.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?
             }
         };
         // These come after the read, so that an unreachable cluster fails the poll after one timeout and not after several.
         self.keep_session(storage);
-        self.settle_in_turn();
+        self.record_missed_completions();
         Ok(standing)
     }
 
@@ -74,9 +74,9 @@ impl EtcdLedger {
             requested.push((scope, floor));
             marks.insert(floor.highest(), mark);
         }
-        let acked = self.marks(acked)?.remove(&storage).unwrap_or_default();
+        let acked = self.parse_watermarks(acked)?.remove(&storage).unwrap_or_default();
         let pending = rules::pending(&requested, &acked);
-        let row = row.one().map(rows::record::<StorageRow>).transpose()?;
+        let row = row.one().map(rows::parse_row::<StorageRow>).transpose()?;
         let baseline = rows::baseline(baseline)?;
         Ok(StorageProgress {
             highest: rows::number(seq)?,
@@ -89,9 +89,9 @@ impl EtcdLedger {
         })
     }
 
-    fn stands(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
+    fn check_and_cache_standing(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
         let [row, retired, seq, seen, floors, _, baseline] = found;
-        let member = Member::live(self.member(storage, row, retired)?, storage)?;
+        let member = Member::require_active(self.member(storage, row, retired)?, storage)?;
         if let Some(own) = self.own_token(storage) {
             require_token(storage, member.token, own)?;
             self.note_removals_before_joining(row, floors)?;
@@ -113,7 +113,7 @@ impl EtcdLedger {
 
     fn note_removals_before_joining(&self, row: &RangeResponse, floors: &RangeResponse) -> Result<()> {
         let Some(row) = row.one().filter(|_| self.before_joining.get().is_none()) else { return Ok(()) };
-        let first = rows::record::<StorageRow>(row)?.first;
+        let first = rows::parse_row::<StorageRow>(row)?.first;
         let mut before = Applied::default();
         for (scope, latest) in self.latest_removals(floors)?.scopes() {
             // A floor above `first` is pending or applied here. It may have replaced an earlier floor, of at most `first`.
@@ -140,17 +140,17 @@ impl EtcdLedger {
     }
 
     /// Records completions that a crashed daemon left out. In each poll interval, about one random daemon does so.
-    fn settle_in_turn(&self) {
-        let size = self.size.load(Ordering::Relaxed).max(1);
+    fn record_missed_completions(&self) {
+        let size = self.fleet_size.load(Ordering::Relaxed).max(1);
         let is_turn = Uuid::new_v4().as_u128().is_multiple_of(size as u128);
-        if self.unsettled.swap(false, Ordering::Relaxed) | is_turn {
-            self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
+        if self.has_unrecorded_completions.swap(false, Ordering::Relaxed) | is_turn {
+            self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
         }
     }
 
-    pub(super) fn has_mark(&self, generation: Generation, mark: Uuid) -> Result<bool> {
+    pub(super) fn request_has_mark(&self, generation: Generation, mark: Uuid) -> Result<bool> {
         let [found] = self.read_keys([&self.keys.numbered("req", generation)])?;
-        let row = found.one().map(rows::record::<RequestRow>).transpose()?;
+        let row = found.one().map(rows::parse_row::<RequestRow>).transpose()?;
         Ok(row.is_some_and(|row| row.nonce == mark))
     }
 
@@ -170,20 +170,20 @@ impl EtcdLedger {
                 &session_key,
                 &self.keys.floor(scope),
             ])?;
-            Member::live(self.member(storage, &found, &retired)?, storage)?;
+            Member::require_active(self.member(storage, &found, &retired)?, storage)?;
             let mut compare =
                 vec![Compare::unchanged(&mine, found.revision()), Compare::unchanged(&mark, own.revision())];
             let own_token = self.own_token(storage);
             if let (Some(token), Some(entry)) = (own_token, found.one()) {
-                require_token(storage, rows::record::<StorageRow>(entry)?.token, token)?;
+                require_token(storage, rows::parse_row::<StorageRow>(entry)?.token, token)?;
                 let Some(session) = session.one() else {
                     self.begin_session(storage)?;
                     return Ok(None);
                 };
-                require_token(storage, rows::record::<SessionRow>(session)?.token, token)?;
+                require_token(storage, rows::parse_row::<SessionRow>(session)?.token, token)?;
                 compare.push(Compare::unchanged(&session_key, session.mod_revision));
             }
-            let kept = request.one().map(rows::record::<RequestRow>).transpose()?;
+            let kept = request.one().map(rows::parse_row::<RequestRow>).transpose()?;
             let kept = kept.map(|row| row.request(generation)).transpose()?;
             let mut marks = Applied::default();
             marks.advance(&Scope::Global, rows::number(&global)?);
@@ -197,7 +197,7 @@ impl EtcdLedger {
             }
             // A daemon may have changed its identity since the caller has read it.
             if self.lock.is_some() && own_token.is_none() {
-                return Err(no_member(storage));
+                return Err(not_a_member_error(storage));
             }
             step!("ledger.ack");
             has_tried = true;
@@ -206,24 +206,24 @@ impl EtcdLedger {
         })?;
         // This also covers a commit whose reply was lost, and which the next attempt found to have happened.
         if has_tried {
-            self.settle_quietly(scope, generation, Some(storage));
+            self.record_completions_or_warn(scope, generation, Some(storage));
         }
         step!("ledger.acked");
         Ok(())
     }
 
-    pub(super) fn failed(&self, generation: Generation, error: &str) -> Result<()> {
+    pub(super) fn record_failure(&self, generation: Generation, error: &str) -> Result<()> {
         let open = self.keys.numbered("open", generation);
         let fail = self.keys.numbered("fail", generation);
         self.until_committed(|| {
             let [waits, before, seq] = self.read_keys([&open, &fail, &self.keys.seq()])?;
             if generation == Generation(0) || generation > rows::number(&seq)? {
-                return Err(no_such(generation));
+                return Err(no_such_generation(generation));
             }
             if waits.one().is_none() {
                 return Ok(Some(()));
             }
-            let attempts = before.one().map(rows::record::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
+            let attempts = before.one().map(rows::parse_row::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
             let row = FailRow {
                 attempts: attempts + 1,
                 host: self.host.clone(),
@@ -240,17 +240,17 @@ impl EtcdLedger {
         })
     }
 
-    /// Like [`Self::settle`], but only logs an error, because a later poll can still record the completions.
-    pub(super) fn settle_quietly(&self, scope: &Scope, last: Generation, by: Option<Uuid>) {
-        if let Err(e) = self.settle(scope, last, by) {
+    /// Like [`Self::record_completions`], but only logs an error, because a later poll can still record the completions.
+    pub(super) fn record_completions_or_warn(&self, scope: &Scope, last: Generation, by: Option<Uuid>) {
+        if let Err(e) = self.record_completions(scope, last, by) {
             log::warn!("cannot record which requests are complete: {e}");
-            self.unsettled.store(true, Ordering::Relaxed);
+            self.has_unrecorded_completions.store(true, Ordering::Relaxed);
         }
     }
 
     /// Records the completion of each open request in `scope`, up to `last`, that all its targets have acknowledged. Of two
     /// storages that acknowledge at the same time, each calls this afterwards, so one sees both acknowledgements.
-    fn settle(&self, scope: &Scope, last: Generation, by: Option<Uuid>) -> Result<()> {
+    fn record_completions(&self, scope: &Scope, last: Generation, by: Option<Uuid>) -> Result<()> {
         // Go through the members as a ring, starting after `by`. The first batch is small, because a storage that
         // acknowledges early soon finds a member that has not, and can stop there.
         let start = by.unwrap_or(Uuid::nil());
@@ -270,15 +270,15 @@ impl EtcdLedger {
         while !settled.is_empty() {
             let mut some = Vec::new();
             for entry in &page.kvs {
-                let Some(id) = self.named("storage", entry) else { continue };
-                some.push((id, rows::record::<StorageRow>(entry)?.first));
+                let Some(id) = self.storage_in_key("storage", entry) else { continue };
+                some.push((id, rows::parse_row::<StorageRow>(entry)?.first));
             }
             let is_last = page.kvs.len() < at_once;
             // Continue after the page's last key, even if that is a foreign key and names no storage.
             after = page.kvs.last().map_or(after, |entry| entry.key.0.clone());
             some.retain(|(id, _)| !is_round || *id <= start);
             let scopes = settled.iter().map(|(_, of, _)| of.clone()).collect();
-            let marks = self.marks_of(some.iter().map(|(id, _)| *id), &scopes)?;
+            let marks = self.read_watermarks(some.iter().map(|(id, _)| *id), &scopes)?;
             for (id, first) in &some {
                 let has_done = |of: &Scope, g| marks.get(id).is_some_and(|marks| marks.covers(of, g));
                 settled.retain(|(generation, of, _)| generation <= first || has_done(of, *generation));
@@ -295,7 +295,7 @@ impl EtcdLedger {
             }
         }
         for (generation, _, revision) in settled {
-            self.finish(generation, revision)?;
+            self.record_complete(generation, revision)?;
         }
         Ok(())
     }
@@ -308,10 +308,10 @@ impl EtcdLedger {
     pub(super) fn open_request(&self, entry: &KeyValue) -> Result<Option<(Generation, Scope)>> {
         let Some(generation) = self.generation_of("open", entry) else { return Ok(None) };
         let scope = std::str::from_utf8(&entry.value.0).ok().and_then(keys::to_scope);
-        Ok(Some((generation, scope.ok_or_else(|| unreadable(entry))?)))
+        Ok(Some((generation, scope.ok_or_else(|| invalid_value_error(entry))?)))
     }
 
-    fn finish(&self, generation: Generation, revision: Int) -> Result<()> {
+    fn record_complete(&self, generation: Generation, revision: Int) -> Result<()> {
         let open = self.keys.numbered("open", generation);
         let row = DoneRow { completed_ms: now_ms() };
         let change =
@@ -321,7 +321,7 @@ impl EtcdLedger {
     }
 
     /// Reads the storages' global watermarks and those of `scopes`. Reading all would take a key per storage and tenant.
-    pub(super) fn marks_of(
+    pub(super) fn read_watermarks(
         &self,
         storages: impl Iterator<Item = Uuid>,
         scopes: &BTreeSet<Scope>,
@@ -335,11 +335,11 @@ impl EtcdLedger {
             let found = self.read_all(some.to_vec())?;
             all.kvs.extend(found.into_iter().flat_map(|found| found.kvs));
         }
-        self.marks(&all)
+        self.parse_watermarks(&all)
     }
 
     /// Parses `ack` keys into the watermarks of each storage.
-    pub(super) fn marks(&self, found: &RangeResponse) -> Result<BTreeMap<Uuid, Applied>> {
+    pub(super) fn parse_watermarks(&self, found: &RangeResponse) -> Result<BTreeMap<Uuid, Applied>> {
         let mut marks = BTreeMap::<Uuid, Applied>::new();
         for entry in &found.kvs {
             let named = self.parse_key("ack", entry, |name| {
@@ -347,7 +347,7 @@ impl EtcdLedger {
                 Uuid::parse_str(id).ok().zip(keys::to_scope(scope))
             });
             let Some((id, scope)) = named else { continue };
-            let generation = keys::to_number(&entry.value.0).ok_or_else(|| unreadable(entry))?;
+            let generation = keys::to_number(&entry.value.0).ok_or_else(|| invalid_value_error(entry))?;
             marks.entry(id).or_default().advance(&scope, generation);
         }
         Ok(marks)
@@ -358,7 +358,7 @@ impl EtcdLedger {
     }
 
     /// Parses the storage's identity from a key of the form `{kind}/{id}`.
-    pub(super) fn named(&self, kind: &str, entry: &KeyValue) -> Option<Uuid> {
+    pub(super) fn storage_in_key(&self, kind: &str, entry: &KeyValue) -> Option<Uuid> {
         self.parse_key(kind, entry, |name| Uuid::parse_str(name).ok())
     }
 
@@ -369,14 +369,14 @@ impl EtcdLedger {
         entry: &KeyValue,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
-        let named = self.keys.rest(kind, &entry.key.0).and_then(parse);
+        let named = self.keys.after_kind(kind, &entry.key.0).and_then(parse);
         if named.is_none() {
-            self.pass_over(entry);
+            self.note_foreign_key(entry);
         }
         named
     }
 }
 
-fn unreadable(entry: &KeyValue) -> Error {
+fn invalid_value_error(entry: &KeyValue) -> Error {
     corrupt(format!("{} has an invalid format", String::from_utf8_lossy(&entry.key.0)))
 }

@@ -23,22 +23,22 @@ use crate::config::{Again, Coordinator, EtcdSettings, EtcdTls, EtcdUser, limits,
 use crate::error::{Error, Kind, Result};
 
 /// The oldest etcd release whose gateway has the API that this client uses.
-const OLDEST: (u32, u32) = (3, 4);
+const OLDEST_ETCD_RELEASE: (u32, u32) = (3, 4);
 
 pub(super) struct Client {
     endpoints: Vec<Endpoint>,
-    access: Mutex<Access>,
+    access: Mutex<Credentials>,
     again: Option<Again>,
     state: Mutex<ClientState>,
 }
 
 /// The credentials for etcd, and an HTTP agent that uses them. They are read again when etcd rejects them.
 #[derive(Clone)]
-struct Access {
+struct Credentials {
     agent: Agent,
     user: Option<EtcdUser>,
     /// The contents of the certificate and key files, kept to detect a change.
-    papers: Vec<Vec<u8>>,
+    pem_files: Vec<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -58,17 +58,17 @@ struct ClientState {
     /// Since when no endpoint has answered. `None` while one answers.
     silent_since: Option<Instant>,
     /// Whether rereading the credentials has failed, so that the failure is logged only once.
-    is_unreadable: bool,
+    has_reread_failed: bool,
 }
 
 /// Why one call to one endpoint has failed, which decides how it is retried.
-enum Attempt {
+enum AttemptError {
     /// Another endpoint may answer, or this one later.
-    Elsewhere(String),
+    Transient(String),
     /// This endpoint is not a usable etcd, but the other endpoints may be.
-    Misfit(Failure),
+    Unusable(Failure),
     /// The authentication token is missing, invalid or expired.
-    Token,
+    BadToken,
     /// Every other endpoint would give the same error, so the call is not retried.
     Final(Failure),
 }
@@ -92,7 +92,7 @@ impl Client {
             .map(|name| Endpoint { name: name.clone(), url: format!("{scheme}://{name}") });
         Ok(Client {
             endpoints: endpoints.collect(),
-            access: Mutex::new(Access::by(settings)?),
+            access: Mutex::new(Credentials::from_settings(settings)?),
             again: settings.again.clone(),
             state: Mutex::default(),
         })
@@ -106,7 +106,7 @@ impl Client {
         let mut may_renew = true;
         loop {
             let mut last = String::new();
-            let mut misfits = 0;
+            let mut unusable = 0;
             let first = self.state.lock().current;
             for n in 0..self.endpoints.len() {
                 let n = (first + n) % self.endpoints.len();
@@ -123,27 +123,27 @@ impl Client {
                         }
                         return serde_json::from_value(answer).map_err(|e| garbled(endpoint, e));
                     }
-                    Err(Attempt::Final(Failure::Auth { .. })) if may_renew && self.renew_access() => {
+                    Err(AttemptError::Final(Failure::Auth { .. })) if may_renew && self.reread_credentials() => {
                         may_renew = false;
                         last = format!("{}: user or password have changed", endpoint.name);
                         break;
                     }
-                    Err(Attempt::Final(failure)) => {
+                    Err(AttemptError::Final(failure)) => {
                         self.state.lock().silent_since = None;
                         return Err(failure);
                     }
-                    Err(Attempt::Misfit(failure)) => {
-                        misfits += 1;
-                        if misfits == self.endpoints.len() {
+                    Err(AttemptError::Unusable(failure)) => {
+                        unusable += 1;
+                        if unusable == self.endpoints.len() {
                             self.state.lock().silent_since = None;
                             return Err(failure);
                         }
                         // Report this lasting error in preference to those of the other endpoints, which may be transient.
                         last = Error::from(failure).to_string();
                     }
-                    Err(Attempt::Elsewhere(_)) if misfits > 0 => {}
-                    Err(Attempt::Elsewhere(why)) => last = format!("{}: {why}", endpoint.name),
-                    Err(Attempt::Token) => {
+                    Err(AttemptError::Transient(_)) if unusable > 0 => {}
+                    Err(AttemptError::Transient(why)) => last = format!("{}: {why}", endpoint.name),
+                    Err(AttemptError::BadToken) => {
                         last = format!("{}: etcd keeps rejecting the user's token", endpoint.name)
                     }
                 }
@@ -155,7 +155,7 @@ impl Client {
                 state.silent_since.get_or_insert(began).elapsed()
             };
             // An expired certificate fails the TLS handshake, which looks like no answer. So try rereading the files.
-            if std::mem::take(&mut may_renew) && self.renew_access() {
+            if std::mem::take(&mut may_renew) && self.reread_credentials() {
                 continue;
             }
             // Once the cluster has been unreachable for longer than the limit, each call makes only one round.
@@ -168,24 +168,24 @@ impl Client {
     }
 
     /// Reads the credentials again, and returns whether they have changed.
-    fn renew_access(&self) -> bool {
+    fn reread_credentials(&self) -> bool {
         let renewed = match self.again.as_ref().map(Again::read) {
-            Some(Ok(Coordinator::Etcd(settings))) => Access::by(&settings),
+            Some(Ok(Coordinator::Etcd(settings))) => Credentials::from_settings(&settings),
             Some(Err(e)) => Err(e),
             Some(Ok(Coordinator::Local)) | None => return false,
         };
         let renewed = match renewed {
             Ok(renewed) => renewed,
             Err(e) => {
-                if !std::mem::replace(&mut self.state.lock().is_unreadable, true) {
+                if !std::mem::replace(&mut self.state.lock().has_reread_failed, true) {
                     log::warn!("cannot reread the credentials for etcd: {e}");
                 }
                 return false;
             }
         };
-        self.state.lock().is_unreadable = false;
+        self.state.lock().has_reread_failed = false;
         let mut access = self.access.lock();
-        if (&renewed.user, &renewed.papers) == (&access.user, &access.papers) {
+        if (&renewed.user, &renewed.pem_files) == (&access.user, &access.pem_files) {
             return false;
         }
         *access = renewed;
@@ -203,7 +203,7 @@ impl Client {
     /// because the events are only hints that it is time to poll.
     ///
     /// An idle stream looks like a dead one, so it ends after [`limits::ETCD_WATCH`]. The polls notice a dead member sooner.
-    pub(super) fn follow(&self, path: &str, body: &impl Serialize, heard: &dyn Fn()) -> Result<(), Failure> {
+    pub(super) fn stream(&self, path: &str, body: &impl Serialize, heard: &dyn Fn()) -> Result<(), Failure> {
         let body = serde_json::to_vec(body).expect("plain fields have a text");
         let (endpoint, token) = {
             let state = self.state.lock();
@@ -220,14 +220,14 @@ impl Client {
         if let Some(token) = token {
             request = request.header("Authorization", token.as_ref());
         }
-        let mut answer = request.send(&body).map_err(|e| failed(said(&e)))?;
+        let mut answer = request.send(&body).map_err(|e| failed(describe_http_error(&e)))?;
         if answer.status() != 200 {
             return Err(failed(format!("HTTP status {}", answer.status())));
         }
         let mut lines = BufReader::new(answer.body_mut().as_reader()).take(limits::ETCD_ANSWER_BYTES);
         let mut line = Vec::new();
         while lines.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
-            if let Some(refusal) = serde_json::from_slice(&line).ok().as_ref().and_then(Refusal::of) {
+            if let Some(refusal) = serde_json::from_slice(&line).ok().as_ref().and_then(Refusal::in_response) {
                 return Err(failed(refusal.message));
             }
             heard();
@@ -250,10 +250,10 @@ impl Client {
     }
 
     /// Makes one call to one endpoint. If the token is rejected, it authenticates and repeats the call once.
-    fn attempt(&self, endpoint: &Endpoint, path: &str, body: &[u8]) -> Result<Value, Attempt> {
+    fn attempt(&self, endpoint: &Endpoint, path: &str, body: &[u8]) -> Result<Value, AttemptError> {
         let token = self.state.lock().token.clone();
         match self.send(endpoint, path, body, token.as_deref()) {
-            Err(Attempt::Token) => {
+            Err(AttemptError::BadToken) => {
                 let token = self.authenticate(endpoint)?;
                 self.send(endpoint, path, body, token.as_deref())
             }
@@ -262,21 +262,21 @@ impl Client {
     }
 
     /// Gets a new authentication token. Returns `None` if the cluster has authentication turned off.
-    fn authenticate(&self, endpoint: &Endpoint) -> Result<Option<Arc<str>>, Attempt> {
+    fn authenticate(&self, endpoint: &Endpoint) -> Result<Option<Arc<str>>, AttemptError> {
         let refused =
-            |message: String| Attempt::Final(Failure::Auth { endpoint: endpoint.name.clone(), message });
+            |message: String| AttemptError::Final(Failure::Auth { endpoint: endpoint.name.clone(), message });
         let Some(user) = self.access.lock().user.clone() else {
             return Err(refused("it requires a user, and none is given".into()));
         };
         let body = json!({ "name": user.name, "password": user.password.expose() }).to_string();
         let answer = match self.send(endpoint, "/v3/auth/authenticate", body.as_bytes(), None) {
-            Err(Attempt::Final(Failure::Refused { code: code::FAILED_PRECONDITION, .. })) => return Ok(None),
-            Err(Attempt::Final(Failure::Refused { message, .. })) => return Err(refused(message)),
-            Err(Attempt::Token) => return Err(refused("it rejects the user name or password".into())),
+            Err(AttemptError::Final(Failure::Refused { code: code::FAILED_PRECONDITION, .. })) => return Ok(None),
+            Err(AttemptError::Final(Failure::Refused { message, .. })) => return Err(refused(message)),
+            Err(AttemptError::BadToken) => return Err(refused("it rejects the user name or password".into())),
             other => other?,
         };
         let answer: Authenticated =
-            serde_json::from_value(answer).map_err(|e| Attempt::Final(garbled(endpoint, e)))?;
+            serde_json::from_value(answer).map_err(|e| AttemptError::Final(garbled(endpoint, e)))?;
         log::debug!("got a new token for user {} from etcd at {}", user.name, endpoint.name);
         let token: Arc<str> = answer.token.into();
         self.state.lock().token = Some(Arc::clone(&token));
@@ -289,57 +289,57 @@ impl Client {
         path: &str,
         body: &[u8],
         token: Option<&str>,
-    ) -> Result<Value, Attempt> {
+    ) -> Result<Value, AttemptError> {
         let mut request =
             self.agent().post(format!("{}{path}", endpoint.url)).header("Content-Type", "application/json");
         if let Some(token) = token {
             request = request.header("Authorization", token);
         }
-        let elsewhere = |e: ureq::Error| Attempt::Elsewhere(said(&e));
-        let mut answer = request.send(body).map_err(elsewhere)?;
+        let transient = |e: ureq::Error| AttemptError::Transient(describe_http_error(&e));
+        let mut answer = request.send(body).map_err(transient)?;
         let status = answer.status().as_u16();
         let bytes = answer
             .body_mut()
             .with_config()
             .limit(limits::ETCD_ANSWER_BYTES)
             .read_to_vec()
-            .map_err(elsewhere)?;
+            .map_err(transient)?;
         let answer = serde_json::from_slice::<Value>(&bytes);
-        if let Some(refusal) = answer.as_ref().ok().and_then(Refusal::of) {
-            return Err(judge(endpoint, status, refusal));
+        if let Some(refusal) = answer.as_ref().ok().and_then(Refusal::in_response) {
+            return Err(classify_refusal(endpoint, status, refusal));
         }
         match (status, answer) {
-            (200, Ok(answer)) if is_of_etcd(&answer) => Ok(answer),
-            (200, Ok(_)) => Err(Attempt::Elsewhere("the answer is not from etcd".to_owned())),
+            (200, Ok(answer)) if has_etcd_header(&answer) => Ok(answer),
+            (200, Ok(_)) => Err(AttemptError::Transient("the answer is not from etcd".to_owned())),
             // The response was truncated, or comes from a proxy.
-            (200, Err(e)) => Err(Attempt::Elsewhere(format!("the answer is not valid JSON ({e})"))),
-            (404, _) => Err(Attempt::Misfit(self.without_gateway(endpoint)?)),
-            (401, _) => Err(Attempt::Token),
+            (200, Err(e)) => Err(AttemptError::Transient(format!("the answer is not valid JSON ({e})"))),
+            (404, _) => Err(AttemptError::Unusable(self.diagnose_missing_gateway(endpoint)?)),
+            (401, _) => Err(AttemptError::BadToken),
             // A plain-text refusal, as for a client certificate with a common name, or for HTTP on a TLS port.
             (400..=407, _) => {
-                let message = brief(&String::from_utf8_lossy(&bytes));
-                Err(Attempt::Misfit(Failure::Refused { endpoint: endpoint.name.clone(), code: 0, message }))
+                let message = one_short_line(&String::from_utf8_lossy(&bytes));
+                Err(AttemptError::Unusable(Failure::Refused { endpoint: endpoint.name.clone(), code: 0, message }))
             }
-            _ => Err(Attempt::Elsewhere(format!("HTTP status {status}"))),
+            _ => Err(AttemptError::Transient(format!("HTTP status {status}"))),
         }
     }
 
     /// Finds out why an endpoint has answered 404: its gateway is off, it is too old, or it is not etcd.
-    fn without_gateway(&self, endpoint: &Endpoint) -> Result<Failure, Attempt> {
-        let elsewhere = |e: ureq::Error| Attempt::Elsewhere(said(&e));
-        let mut answer = self.agent().get(format!("{}/version", endpoint.url)).call().map_err(elsewhere)?;
+    fn diagnose_missing_gateway(&self, endpoint: &Endpoint) -> Result<Failure, AttemptError> {
+        let transient = |e: ureq::Error| AttemptError::Transient(describe_http_error(&e));
+        let mut answer = self.agent().get(format!("{}/version", endpoint.url)).call().map_err(transient)?;
         let text = answer.body_mut().with_config().limit(limits::ETCD_ANSWER_BYTES).read_to_string();
         let name = endpoint.name.clone();
-        Ok(match serde_json::from_str::<Version>(&text.map_err(elsewhere)?) {
-            Ok(version) if version.is_at_least(OLDEST) => Failure::GatewayOff { endpoint: name },
+        Ok(match serde_json::from_str::<Version>(&text.map_err(transient)?) {
+            Ok(version) if version.is_at_least(OLDEST_ETCD_RELEASE) => Failure::GatewayOff { endpoint: name },
             Ok(version) => Failure::TooOld { endpoint: name, version: version.etcdserver },
             Err(_) => Failure::Garbled { endpoint: name, what: "it serves neither /v3 nor /version".into() },
         })
     }
 }
 
-impl Access {
-    fn by(settings: &EtcdSettings) -> Result<Access> {
+impl Credentials {
+    fn from_settings(settings: &EtcdSettings) -> Result<Credentials> {
         let mut config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -348,43 +348,43 @@ impl Access {
             .user_agent(concat!("fencefs/", env!("CARGO_PKG_VERSION")))
             .timeout_connect(Some(limits::ETCD_CONNECT_WAIT))
             .timeout_global(Some(limits::ETCD_ATTEMPT_WAIT));
-        let mut papers = Vec::new();
+        let mut pem_files = Vec::new();
         if let Some(tls) = &settings.tls {
-            config = config.tls_config(tls_config(tls, &mut papers)?);
+            config = config.tls_config(tls_config(tls, &mut pem_files)?);
         }
-        Ok(Access { agent: config.build().new_agent(), user: settings.user.clone(), papers })
+        Ok(Credentials { agent: config.build().new_agent(), user: settings.user.clone(), pem_files })
     }
 }
 
 /// Classifies an error from etcd: try another endpoint, get a new token, or give up.
-fn judge(endpoint: &Endpoint, status: u16, refusal: Refusal) -> Attempt {
+fn classify_refusal(endpoint: &Endpoint, status: u16, refusal: Refusal) -> AttemptError {
     let Refusal { code, message } = refusal;
     let name = endpoint.name.clone();
-    let message = brief(&message);
+    let message = one_short_line(&message);
     let says = |part: &str| message.contains(part);
     match code {
         // A learner is promoted later, and a starting member has yet to learn its cluster's capabilities. Since etcd 3.6 a
         // learner's error has the code FAILED_PRECONDITION and not UNAVAILABLE, but it still concerns only that member.
-        _ if says("not supported for learner") || says("not capable") => Attempt::Elsewhere(message),
-        code::UNAUTHENTICATED => Attempt::Token,
+        _ if says("not supported for learner") || says("not capable") => AttemptError::Transient(message),
+        code::UNAUTHENTICATED => AttemptError::BadToken,
         // The roles have changed since the token was issued, or no token was sent.
-        code::INVALID_ARGUMENT if says("auth store is old") || says("user name is empty") => Attempt::Token,
-        code::PERMISSION_DENIED => Attempt::Final(Failure::Auth { endpoint: name, message }),
-        code::UNAVAILABLE | code::CANCELLED | code::DEADLINE_EXCEEDED => Attempt::Elsewhere(message),
-        code::RESOURCE_EXHAUSTED if !says("database space") => Attempt::Elsewhere(message),
+        code::INVALID_ARGUMENT if says("auth store is old") || says("user name is empty") => AttemptError::BadToken,
+        code::PERMISSION_DENIED => AttemptError::Final(Failure::Auth { endpoint: name, message }),
+        code::UNAVAILABLE | code::CANCELLED | code::DEADLINE_EXCEEDED => AttemptError::Transient(message),
+        code::RESOURCE_EXHAUSTED if !says("database space") => AttemptError::Transient(message),
         // Old releases report transient errors with the code UNKNOWN.
-        _ if status == 503 || says("leader") || says("timed out") => Attempt::Elsewhere(message),
-        _ => Attempt::Final(Failure::Refused { endpoint: name, code, message }),
+        _ if status == 503 || says("leader") || says("timed out") => AttemptError::Transient(message),
+        _ => AttemptError::Final(Failure::Refused { endpoint: name, code, message }),
     }
 }
 
 /// Whether a response has the `header` that etcd always sends. A stream's response has it inside `result`.
-fn is_of_etcd(answer: &Value) -> bool {
+fn has_etcd_header(answer: &Value) -> bool {
     answer.get("result").unwrap_or(answer).get("header").is_some()
 }
 
 /// Shortens a server's message to one line, since a proxy may send a whole HTML page.
-fn brief(text: &str) -> String {
+fn one_short_line(text: &str) -> String {
     const LONGEST: usize = 300;
     let line = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     let line = line.collect::<Vec<_>>().join(" ");
@@ -398,7 +398,7 @@ fn garbled(endpoint: &Endpoint, e: serde_json::Error) -> Failure {
     Failure::Garbled { endpoint: endpoint.name.clone(), what: e.to_string() }
 }
 
-fn said(e: &ureq::Error) -> String {
+fn describe_http_error(e: &ureq::Error) -> String {
     match e {
         ureq::Error::Io(e) => e.to_string(),
         ureq::Error::Timeout(_) => "no answer in time".to_owned(),
@@ -407,11 +407,11 @@ fn said(e: &ureq::Error) -> String {
 }
 
 /// Builds the TLS configuration from the PEM files, and appends the content of each file to `pem_files`.
-fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
+fn tls_config(tls: &EtcdTls, pem_files: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
     let bad = |path: &std::path::Path, what: &str| {
         Error::new(Kind::Invalid, format!("{} {what} (PEM format is required)", path.display()))
     };
-    let papers = RefCell::new(papers);
+    let pem_files = RefCell::new(pem_files);
     let read = |path: &std::path::Path| {
         let saved =
             std::fs::read(path).map_err(|e| Error::os(format!("cannot read {}", path.display()), e))?;
@@ -419,7 +419,7 @@ fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
         if saved.starts_with(&[0x30]) && !saved.is_ascii() {
             return Err(bad(path, "is in DER format, which openssl can convert"));
         }
-        papers.borrow_mut().push(saved.clone());
+        pem_files.borrow_mut().push(saved.clone());
         Ok(saved_text(&saved).into_bytes())
     };
     let certificates = |path: &std::path::Path| -> Result<Vec<Certificate<'static>>> {

@@ -21,7 +21,7 @@ use crate::scope::{Generation, Scope};
 const TENANTS_AT_ONCE: usize = limits::ETCD_MARKS_AT_ONCE / 2;
 
 /// A deleted tenant whose keys in etcd are to be dropped.
-struct Deleted<'a> {
+struct DeletedTenant<'a> {
     /// The generation of the tenant's last removal, or 0 if it has a baseline key but no floor.
     latest: Generation,
     scope: Scope,
@@ -34,8 +34,8 @@ impl EtcdLedger {
         let mut baseline = Baseline::default();
         for entry in &baselines.kvs {
             match self.parse_key("baseline", entry, keys::to_scope) {
-                Some(Scope::Global) => baseline.generation = rows::record::<BaselineRow>(entry)?.generation,
-                Some(Scope::Tenant(tenant)) => drop(baseline.named.insert(tenant, rows::record(entry)?)),
+                Some(Scope::Global) => baseline.generation = rows::parse_row::<BaselineRow>(entry)?.generation,
+                Some(Scope::Tenant(tenant)) => drop(baseline.named.insert(tenant, rows::parse_row(entry)?)),
                 None => {}
             }
         }
@@ -78,7 +78,7 @@ impl EtcdLedger {
         }
         for part in deleted.chunks(TENANTS_AT_ONCE).take_while(|_| goes_on()) {
             let mut change = Vec::new();
-            for Deleted { latest, scope, floor } in part {
+            for DeletedTenant { latest, scope, floor } in part {
                 generation = generation.max(*latest);
                 let revision = floor.map(|entry| entry.mod_revision).unwrap_or_default();
                 unchanged.push(Compare::unchanged(&self.keys.floor(scope), revision));
@@ -97,11 +97,11 @@ impl EtcdLedger {
 
     /// Every tenant of the fleet. `None` if they are not all known, or a member does not follow the baseline.
     fn tenants_if_all_follow(&self) -> Result<Option<BTreeSet<Tenant>>> {
-        let [storages] = self.read_parts(["storage"])?;
+        let [storages] = self.read_paged(["storage"])?;
         let mut members = Vec::new();
         for entry in &storages.kvs {
-            let Some(storage) = self.named("storage", entry) else { continue };
-            if !rows::record::<StorageRow>(entry)?.follows_baseline {
+            let Some(storage) = self.storage_in_key("storage", entry) else { continue };
+            if !rows::parse_row::<StorageRow>(entry)?.follows_baseline {
                 return Ok(None);
             }
             members.push(storage);
@@ -141,11 +141,11 @@ fn choose_deleted<'a>(
     floors: &BTreeMap<Tenant, &'a KeyValue>,
     named: &BTreeMap<Tenant, &KeyValue>,
     in_use: &BTreeSet<Tenant>,
-) -> Result<Vec<Deleted<'a>>> {
+) -> Result<Vec<DeletedTenant<'a>>> {
     let mut deleted = Vec::new();
     for (tenant, entry) in floors.iter().filter(|(tenant, _)| !in_use.contains(tenant)) {
         let latest = rows::to_floor(entry)?.0.highest();
-        deleted.push(Deleted { latest, scope: Scope::Tenant(tenant.clone()), floor: Some(*entry) });
+        deleted.push(DeletedTenant { latest, scope: Scope::Tenant(tenant.clone()), floor: Some(*entry) });
     }
     deleted.sort_by_key(|tenant| tenant.latest);
     deleted.truncate(deleted.len().saturating_sub(limits::KEPT_DELETED_TENANTS));
@@ -153,7 +153,7 @@ fn choose_deleted<'a>(
         return Ok(deleted);
     }
     for tenant in named.keys().filter(|tenant| !in_use.contains(tenant) && !floors.contains_key(tenant)) {
-        deleted.push(Deleted { latest: Generation(0), scope: Scope::Tenant(tenant.clone()), floor: None });
+        deleted.push(DeletedTenant { latest: Generation(0), scope: Scope::Tenant(tenant.clone()), floor: None });
     }
     Ok(deleted)
 }

@@ -6,11 +6,11 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::failure::corrupt;
-use super::rows::{self, Made, RequestRow};
+use super::rows::{self, StoredRequest, RequestRow};
 use super::wire::{KeyValue, RangeResponse};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::request::Request;
-use crate::ledger::rules::{no_such, no_such_id};
+use crate::ledger::rules::{no_such_generation, no_such_id};
 use crate::scope::{Generation, Scope};
 
 /// The storages and the scopes whose watermarks must be read.
@@ -30,7 +30,7 @@ impl HistoryQuery {
 }
 
 impl EtcdLedger {
-    pub(super) fn by_id(&self, id: &str) -> Result<Request> {
+    pub(super) fn request_by_id(&self, id: &str) -> Result<Request> {
         let rid = self.keys.rid(id);
         self.until_committed(|| {
             let [found] = self.read_keys([&rid])?;
@@ -41,9 +41,9 @@ impl EtcdLedger {
             // A request moves from `req` to `past`, and is then dropped with its id. It may move between these reads.
             let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
             if let Some(entry) = past.one() {
-                return rows::record::<RequestRow>(entry)?.request(generation).map(Some);
+                return rows::parse_row::<RequestRow>(entry)?.request(generation).map(Some);
             }
-            match self.by_generation(generation) {
+            match self.request_by_generation(generation) {
                 Err(e) if e.kind() == Kind::NotFound && again.revision() == found.revision() => {
                     let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
                     if past.one().is_none() && again.one().is_some() {
@@ -58,45 +58,45 @@ impl EtcdLedger {
         })
     }
 
-    pub(super) fn by_generation(&self, generation: Generation) -> Result<Request> {
+    pub(super) fn request_by_generation(&self, generation: Generation) -> Result<Request> {
         let key = |kind: &str| self.keys.numbered(kind, generation);
         let [request, done, failed, seq] =
             self.read_keys([&key("req"), &key("done"), &key("fail"), &self.keys.seq()])?;
         let Some(entry) = request.one() else {
             return Err(if generation == Generation(0) || generation > rows::number(&seq)? {
-                no_such(generation)
+                no_such_generation(generation)
             } else {
                 let sentence = format!("request {generation} was complete and is no longer kept");
                 Error::new(Kind::NotFound, sentence)
             });
         };
-        let made = Made {
+        let made = StoredRequest {
             generation,
-            row: rows::record(entry)?,
-            done: done.one().map(rows::record).transpose()?,
-            failed: failed.one().map(rows::record).transpose()?,
+            row: rows::parse_row(entry)?,
+            done: done.one().map(rows::parse_row).transpose()?,
+            failed: failed.one().map(rows::parse_row).transpose()?,
         };
-        Ok(self.assembled(vec![made])?.remove(0))
+        Ok(self.assemble_requests(vec![made])?.remove(0))
     }
 
     pub(super) fn every_request(&self) -> Result<Vec<Request>> {
-        let [requests, done, failed] = self.read_parts(["req", "done", "fail"])?;
+        let [requests, done, failed] = self.read_paged(["req", "done", "fail"])?;
         let mut done = self.numbered("done", &done);
         let mut failed = self.numbered("fail", &failed);
         let made = self.numbered("req", &requests).into_iter().map(|(generation, entry)| {
-            Ok(Made {
+            Ok(StoredRequest {
                 generation,
-                row: rows::record(entry)?,
-                done: done.remove(&generation).map(rows::record).transpose()?,
-                failed: failed.remove(&generation).map(rows::record).transpose()?,
+                row: rows::parse_row(entry)?,
+                done: done.remove(&generation).map(rows::parse_row).transpose()?,
+                failed: failed.remove(&generation).map(rows::parse_row).transpose()?,
             })
         });
-        self.assembled(made.collect::<Result<_>>()?)
+        self.assemble_requests(made.collect::<Result<_>>()?)
     }
 
     /// Adds the targets and the state to stored requests. A storage that joined after they were read is not their target.
-    fn assembled(&self, made: Vec<Made>) -> Result<Vec<Request>> {
-        let [storages, retired] = self.read_parts(["storage", "retired"])?;
+    fn assemble_requests(&self, made: Vec<StoredRequest>) -> Result<Vec<Request>> {
+        let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
         // For a complete request only the retired targets' watermarks are needed, since all others have acknowledged it.
         let mut here = HistoryQuery::default();
@@ -111,8 +111,8 @@ impl EtcdLedger {
                 here.add(&scope, there);
             }
         }
-        let mut marks = self.marks_of(here.storages.into_iter(), &here.scopes)?;
-        marks.extend(self.marks_of(gone.storages.into_iter(), &gone.scopes)?);
+        let mut marks = self.read_watermarks(here.storages.into_iter(), &here.scopes)?;
+        marks.extend(self.read_watermarks(gone.storages.into_iter(), &gone.scopes)?);
         made.into_iter().map(|made| rows::assemble(made, &members, &marks)).collect()
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::watermarks::no_member;
+use super::watermarks::not_a_member_error;
 use super::wire::{Op, Range, RangeResponse};
 use super::{EtcdLedger, keys, rows};
 use crate::config::limits;
@@ -30,7 +30,7 @@ fn stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, is_final: bool) -> Stri
 
 /// Whether a member's list of tenants can be relied on. One that has lost contact may have made tenants since, and a
 /// bump follows a restore. A daemon of 0.7.0 writes no stamp.
-fn is_current(stamp: Option<&str>, has_session: bool, bumped: Generation) -> bool {
+fn is_tenant_list_current(stamp: Option<&str>, has_session: bool, bumped: Generation) -> bool {
     match stamp {
         Some(stamp) => stamp.starts_with(&format!("{bumped} ")) && (has_session || stamp.ends_with(FINAL)),
         None => has_session && bumped == Generation(0),
@@ -52,7 +52,7 @@ impl EtcdLedger {
     ) -> Result<()> {
         let mut last = self.recorded_tenants.lock();
         let is_known = |(of, recorded, at): &(Uuid, _, Instant)| {
-            *of == storage && tenants == *recorded && at.elapsed() < self.even_pace().renew
+            *of == storage && tenants == *recorded && at.elapsed() < self.pace_without_jitter().renew
         };
         if is_final {
             self.client.require_answering()?;
@@ -82,23 +82,23 @@ impl EtcdLedger {
             change.insert(0, Op::put(&self.keys.has_stamp(storage), ""));
         }
         change.push(stamp);
-        change.chunks(limits::ETCD_MARKS_AT_ONCE).try_for_each(|part| self.change_own(storage, part.to_vec()))
+        change.chunks(limits::ETCD_MARKS_AT_ONCE).try_for_each(|part| self.commit_as_member(storage, part.to_vec()))
     }
 
     fn tenants_of(&self, storage: Uuid) -> Result<BTreeSet<Tenant>> {
         let kind = format!("has/{storage}");
-        let [found] = self.read_parts([&kind])?;
-        let names = found.kvs.iter().filter_map(|entry| self.keys.rest(&kind, &entry.key.0));
+        let [found] = self.read_paged([&kind])?;
+        let names = found.kvs.iter().filter_map(|entry| self.keys.after_kind(&kind, &entry.key.0));
         Ok(names.filter_map(|name| keys::to_scope(name)?.tenant().cloned()).collect())
     }
 
     /// Whether another member than `own` has a tenant, or may have it without etcd's knowledge.
     pub(crate) fn may_have_tenant_elsewhere(&self, own: Uuid, tenant: &Tenant) -> Result<bool> {
-        let [members] = self.read_parts(["storage"])?;
+        let [members] = self.read_paged(["storage"])?;
         let others: Vec<Uuid> = members
             .kvs
             .iter()
-            .filter_map(|entry| self.named("storage", entry))
+            .filter_map(|entry| self.storage_in_key("storage", entry))
             .filter(|id| *id != own)
             .collect();
         let [bump] = self.read_keys([&self.keys.bump()])?;
@@ -108,14 +108,14 @@ impl EtcdLedger {
         for part in others.chunks(limits::ETCD_QUESTIONS / 3) {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [has, stamp, session] in found.as_chunks().0 {
-                if has.one().is_some() || !is_current(text_of(stamp), session.one().is_some(), bumped) {
+                if has.one().is_some() || !is_tenant_list_current(text_of(stamp), session.one().is_some(), bumped) {
                     return Ok(true);
                 }
             }
         }
         // Test that etcd takes writes. While it does not, as when it is full, the other hosts cannot record new tenants.
         if !others.is_empty() {
-            self.change_own(own, vec![self.put_seen(own)])?;
+            self.commit_as_member(own, vec![self.put_seen(own)])?;
         }
         Ok(false)
     }
@@ -128,15 +128,15 @@ impl EtcdLedger {
         for part in members.chunks(limits::ETCD_QUESTIONS / 2) {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [stamp, session] in found.as_chunks().0 {
-                if !is_current(text_of(stamp), session.one().is_some(), bumped) {
+                if !is_tenant_list_current(text_of(stamp), session.one().is_some(), bumped) {
                     return Ok(None);
                 }
             }
         }
-        let [lists] = self.read_parts(["has"])?;
+        let [lists] = self.read_paged(["has"])?;
         let to_tenant = |rest: &str| keys::to_scope(rest.split_once('/')?.1)?.tenant().cloned();
         Ok(Some(
-            lists.kvs.iter().filter_map(|entry| to_tenant(self.keys.rest("has", &entry.key.0)?)).collect(),
+            lists.kvs.iter().filter_map(|entry| to_tenant(self.keys.after_kind("has", &entry.key.0)?)).collect(),
         ))
     }
 
@@ -149,19 +149,19 @@ impl EtcdLedger {
         if found.one().map(|entry| &entry.value.0[..]) == text.as_ref().map(String::as_bytes) {
             return Ok(());
         }
-        self.change_own(storage, vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))])
+        self.commit_as_member(storage, vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))])
     }
 
     /// The files that removals have left, for each store that has any.
     pub(crate) fn leftovers(&self) -> Result<BTreeMap<Uuid, Leftovers>> {
-        let [found] = self.read_parts(["left"])?;
-        let named = found.kvs.iter().filter_map(|entry| Some((self.named("left", entry)?, entry)));
-        named.map(|(storage, entry)| Ok((storage, rows::record(entry)?))).collect()
+        let [found] = self.read_paged(["left"])?;
+        let named = found.kvs.iter().filter_map(|entry| Some((self.storage_in_key("left", entry)?, entry)));
+        named.map(|(storage, entry)| Ok((storage, rows::parse_row(entry)?))).collect()
     }
 
-    fn change_own(&self, storage: Uuid, change: Vec<Op>) -> Result<()> {
-        let token = self.own_token(storage).ok_or_else(|| no_member(storage))?;
-        self.change_as(storage, token, change)?.then_some(()).ok_or_else(|| no_member(storage))
+    fn commit_as_member(&self, storage: Uuid, change: Vec<Op>) -> Result<()> {
+        let token = self.own_token(storage).ok_or_else(|| not_a_member_error(storage))?;
+        self.commit_if_token(storage, token, change)?.then_some(()).ok_or_else(|| not_a_member_error(storage))
     }
 }
 
@@ -173,12 +173,12 @@ mod tests {
     fn a_list_is_current_if_it_follows_the_last_bump_and_cannot_have_changed_unseen() {
         let [running, stopped] =
             [false, true].map(|is_final| stamp(Generation(70), &BTreeSet::new(), is_final));
-        assert!(is_current(Some(&running), true, Generation(70)));
-        assert!(is_current(Some(&stopped), false, Generation(70)));
-        assert!(!is_current(Some(&running), false, Generation(70)));
-        assert!(!is_current(Some(&stopped), false, Generation(7)));
-        assert!(!is_current(Some(""), true, Generation(0)));
-        assert!(is_current(None, true, Generation(0)));
-        assert!(!is_current(None, true, Generation(70)));
+        assert!(is_tenant_list_current(Some(&running), true, Generation(70)));
+        assert!(is_tenant_list_current(Some(&stopped), false, Generation(70)));
+        assert!(!is_tenant_list_current(Some(&running), false, Generation(70)));
+        assert!(!is_tenant_list_current(Some(&stopped), false, Generation(7)));
+        assert!(!is_tenant_list_current(Some(""), true, Generation(0)));
+        assert!(is_tenant_list_current(None, true, Generation(0)));
+        assert!(!is_tenant_list_current(None, true, Generation(70)));
     }
 }

@@ -65,86 +65,86 @@ impl Keys {
     }
 
     /// The part of a key after the prefix, or `None` if the key is not below the prefix.
-    pub(super) fn within<'k>(&self, key: &'k [u8]) -> Option<&'k str> {
+    pub(super) fn after_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k str> {
         std::str::from_utf8(key.strip_prefix(self.prefix.as_bytes())?).ok()
     }
 
-    fn of(&self, rest: &str) -> String {
+    fn with_prefix(&self, rest: &str) -> String {
         format!("{}{rest}", self.prefix)
     }
 
     pub(super) fn ledger_id(&self) -> String {
-        self.of("ledger_id")
+        self.with_prefix("ledger_id")
     }
 
     pub(super) fn seq(&self) -> String {
-        self.of("seq")
+        self.with_prefix("seq")
     }
 
     pub(super) fn bump(&self) -> String {
-        self.of("bump")
+        self.with_prefix("bump")
     }
 
     pub(super) fn mver(&self) -> String {
-        self.of("mver")
+        self.with_prefix("mver")
     }
 
     pub(super) fn storage(&self, id: Uuid) -> String {
-        self.of(&format!("storage/{id}"))
+        self.with_prefix(&format!("storage/{id}"))
     }
 
     pub(super) fn retired(&self, id: Uuid) -> String {
-        self.of(&format!("retired/{id}"))
+        self.with_prefix(&format!("retired/{id}"))
     }
 
     pub(super) fn gone(&self, id: Uuid) -> String {
-        self.of(&format!("gone/{id}"))
+        self.with_prefix(&format!("gone/{id}"))
     }
 
     pub(super) fn session(&self, id: Uuid) -> String {
-        self.of(&format!("session/{id}"))
+        self.with_prefix(&format!("session/{id}"))
     }
 
     pub(super) fn seen(&self, id: Uuid) -> String {
-        self.of(&format!("seen/{id}"))
+        self.with_prefix(&format!("seen/{id}"))
     }
 
     pub(super) fn rid(&self, request: &str) -> String {
-        self.of(&format!("rid/{}", encode(request.as_bytes())))
+        self.with_prefix(&format!("rid/{}", encode(request.as_bytes())))
     }
 
     pub(super) fn floor(&self, scope: &Scope) -> String {
-        self.of(&format!("floor/{}", scope_name(scope)))
+        self.with_prefix(&format!("floor/{}", scope_name(scope)))
     }
 
     pub(super) fn baseline(&self, scope: &Scope) -> String {
-        self.of(&format!("baseline/{}", scope_name(scope)))
+        self.with_prefix(&format!("baseline/{}", scope_name(scope)))
     }
 
     pub(super) fn ack(&self, id: Uuid, scope: &Scope) -> String {
-        self.of(&format!("ack/{id}/{}", scope_name(scope)))
+        self.with_prefix(&format!("ack/{id}/{}", scope_name(scope)))
     }
 
     pub(super) fn has(&self, id: Uuid, tenant: &Tenant) -> String {
-        self.of(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
+        self.with_prefix(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
     }
 
     pub(super) fn has_stamp(&self, id: Uuid) -> String {
-        self.of(&format!("has/{id}/g"))
+        self.with_prefix(&format!("has/{id}/g"))
     }
 
     pub(super) fn left(&self, id: Uuid) -> String {
-        self.of(&format!("left/{id}"))
+        self.with_prefix(&format!("left/{id}"))
     }
 
     /// The key `{kind}/{generation}`, where `kind` is one of [`NUMBERED`].
     pub(super) fn numbered(&self, kind: &str, generation: Generation) -> String {
-        self.of(&format!("{kind}/{}", number(generation)))
+        self.with_prefix(&format!("{kind}/{}", number(generation)))
     }
 
     /// Every key of a kind.
     pub(super) fn all(&self, kind: &str) -> Range {
-        let all = Range::below(&self.of(&format!("{kind}/")));
+        let all = Range::below(&self.with_prefix(&format!("{kind}/")));
         // Leave out foreign keys, such as those of a ledger with a nested prefix, so that etcd does not count them.
         if NUMBERED.contains(&kind) { all.of_numbers() } else { all }
     }
@@ -156,12 +156,12 @@ impl Keys {
 
     /// Every acknowledgement of a storage.
     pub(super) fn acks_of(&self, id: Uuid) -> Range {
-        Range::below(&self.of(&format!("ack/{id}/")))
+        Range::below(&self.with_prefix(&format!("ack/{id}/")))
     }
 
     /// The part of a key after the prefix and `{kind}/`.
-    pub(super) fn rest<'k>(&self, kind: &str, key: &'k [u8]) -> Option<&'k str> {
-        self.within(key)?.strip_prefix(kind)?.strip_prefix('/')
+    pub(super) fn after_kind<'k>(&self, kind: &str, key: &'k [u8]) -> Option<&'k str> {
+        self.after_prefix(key)?.strip_prefix(kind)?.strip_prefix('/')
     }
 }
 
@@ -213,12 +213,12 @@ mod tests {
         assert_eq!(keys.floor(&Scope::Global), "fleet/a/floor/g");
         assert_eq!(keys.ack(id, &tenant("a_b")), format!("fleet/a/ack/{id}/t/a_b"));
         assert_eq!(
-            keys.rest("ack", keys.ack(id, &Scope::Global).as_bytes()),
+            keys.after_kind("ack", keys.ack(id, &Scope::Global).as_bytes()),
             Some(format!("{id}/g").as_str())
         );
-        assert_eq!(keys.rest("req", b"fleet/a/requests"), None);
-        assert_eq!(keys.rest("req", b"fleet/b/req/1"), None);
-        assert_eq!(keys.rest("req", b"fleet/a/req/\xff"), None);
+        assert_eq!(keys.after_kind("req", b"fleet/a/requests"), None);
+        assert_eq!(keys.after_kind("req", b"fleet/b/req/1"), None);
+        assert_eq!(keys.after_kind("req", b"fleet/a/req/\xff"), None);
     }
 
     #[test]

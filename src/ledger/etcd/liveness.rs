@@ -33,8 +33,8 @@ impl EtcdLedger {
         let seen_key = self.keys.seen(storage);
         let [session, seen] = self.read_keys([&session_key, &seen_key])?;
         let Some(entry) = session.one() else { return Ok(Liveness::Silent { session: Int(0) }) };
-        let host = rows::record::<SessionRow>(entry).map(|row| row.host).unwrap_or_default();
-        let overdue_after = self.even_pace().latest_renewal().as_secs().cast_signed();
+        let host = rows::parse_row::<SessionRow>(entry).map(|row| row.host).unwrap_or_default();
+        let overdue_after = self.pace_without_jitter().latest_renewal().as_secs().cast_signed();
         let mut earlier = None;
         loop {
             let lease: TimeToLive =

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::rows::{self, Members, Registration, SessionRow, StorageRow};
-use super::wire::{Compare, Granted, Int, Op, RangeResponse, Renewed};
+use super::wire::{Compare, LeaseGranted, Int, Op, RangeResponse, LeaseRenewed};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::Token;
 use crate::ledger::fleet::Census;
@@ -23,18 +23,18 @@ use crate::scope::{Generation, Scope};
 pub(super) struct Session {
     pub(super) token: Token,
     lease: Int,
-    lasts: Duration,
+    lease_length: Duration,
     renewed: Instant,
     /// When the daemon last wrote its heartbeat, the key `seen`, which outlasts the lease.
-    noted: Instant,
+    last_heartbeat: Instant,
     /// The revision of the registration before this daemon's, or 0 if there was none.
-    follows: Int,
+    previous_revision: Int,
 }
 
 impl Session {
     /// Whether this daemon has brought its storage into the fleet.
     pub(super) fn is_first(&self) -> bool {
-        self.follows == Int(0)
+        self.previous_revision == Int(0)
     }
 }
 
@@ -52,10 +52,10 @@ pub(super) enum Claim {
 impl EtcdLedger {
     /// Registers a storage. Returns `false`, and changes nothing, if the claim is `IfVacant` and another daemon may run.
     pub(super) fn join(&self, storage: Uuid, known: &[Token], next: Token, claim: Claim) -> Result<bool> {
-        self.begun()?;
+        self.get_or_create_id()?;
         self.look_for_neighbours()?;
         self.count()?;
-        let mut session = self.session(next)?;
+        let mut session = self.grant_session(next)?;
         let session_key = self.keys.session(storage);
         let mine = self.keys.storage(storage);
         let gone = self.keys.retired(storage);
@@ -70,11 +70,11 @@ impl EtcdLedger {
                 return Ok(Some(true));
             }
             let is_new = before.is_none();
-            let row = found.one().map(rows::record::<StorageRow>).transpose()?;
+            let row = found.one().map(rows::parse_row::<StorageRow>).transpose()?;
             // A restored ledger may have an old token that the storage has dropped. After a bump, accept that token once.
             let excused = row.as_ref().filter(|row| row.bumped < bumped).map(|row| row.token);
             let known: Vec<Token> = known.iter().copied().chain(excused).collect();
-            Member::registered(before, &known, next)?;
+            Member::after_registration(before, &known, next)?;
             let mut compare = vec![
                 Compare::unchanged(&mine, found.revision()),
                 Compare::unchanged(&gone, retired.revision()),
@@ -85,7 +85,7 @@ impl EtcdLedger {
                 }
                 compare.push(Compare::unchanged(&session_key, earlier.revision()));
             }
-            session.follows = found.revision();
+            session.previous_revision = found.revision();
             // Read before `put_seen` reads the clock, so that the last contact does not predate the registration.
             let host = self.host.clone();
             let registered_ms = now_ms();
@@ -119,7 +119,7 @@ impl EtcdLedger {
             return Ok(false);
         }
         self.sessions.lock().insert(storage, session);
-        self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
+        self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
         // Count again, now that this storage is a member.
         self.count()?;
         Ok(true)
@@ -132,7 +132,7 @@ impl EtcdLedger {
         {
             return Ok(Arc::clone(members));
         }
-        let [storages, retired] = self.read_parts(["storage", "retired"])?;
+        let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = Arc::new(self.to_members(&storages, &retired)?);
         // The read takes several calls, so cache the list only if no member came or went meanwhile.
         let [now] = self.read_keys([&self.keys.mver()])?;
@@ -143,13 +143,13 @@ impl EtcdLedger {
     }
 
     pub(super) fn to_members(&self, storages: &RangeResponse, retired: &RangeResponse) -> Result<Members> {
-        Members::of(storages, retired, |kind, entry| self.named(kind, entry))
+        Members::from_rows(storages, retired, |kind, entry| self.storage_in_key(kind, entry))
     }
 
     /// Whether a session may belong to a running daemon. It cannot if it names the file that this daemon has locked.
     fn may_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
         let Some(entry) = session.one() else { return Ok(false) };
-        Ok(entry.mod_revision != silent_session && rows::record::<SessionRow>(entry)?.lock != self.lock)
+        Ok(entry.mod_revision != silent_session && rows::parse_row::<SessionRow>(entry)?.lock != self.lock)
     }
 
     /// The registration of another daemon that has taken this storage's identity since this daemon registered. A restored
@@ -157,14 +157,14 @@ impl EtcdLedger {
     pub(super) fn displaced_by(&self, storage: Uuid) -> Result<Option<Registration>> {
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
         let last = self.last_registration(storage)?;
-        Ok(last.filter(|last| last.token != session.token && last.revision > session.follows))
+        Ok(last.filter(|last| last.token != session.token && last.revision > session.previous_revision))
     }
 
     /// The last registration of an identity, even a retired one. A retirement applies only to the store that made it.
     pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
         let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
         let Some(entry) = found.one().or(retired.one()) else { return Ok(None) };
-        Ok(Some(Registration { revision: entry.mod_revision, ..rows::record(entry)? }))
+        Ok(Some(Registration { revision: entry.mod_revision, ..rows::parse_row(entry)? }))
     }
 
     /// The token with which this process registered the storage, or `None` if it has no session for the storage.
@@ -175,7 +175,7 @@ impl EtcdLedger {
     /// Renews the lease of a storage's session if that is due, or begins a new session. An error is only logged, because
     /// removals do not depend on the session.
     pub(super) fn keep_session(&self, storage: Uuid) {
-        let trouble = self.recording.now();
+        let trouble = self.write_trouble.now();
         match self.renew_if_due(storage) {
             Err(e) if trouble.is_some_and(|known| known.kind == e.kind()) => {
                 log::debug!("cannot renew this daemon's session yet: {e}");
@@ -190,18 +190,18 @@ impl EtcdLedger {
         let Some(_renewing) = self.renewing.try_lock() else { return Ok(()) };
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(()) };
         let pace = self.pace();
-        if session.renewed.elapsed() < pace.renew.min(session.lasts / 2) {
+        if session.renewed.elapsed() < pace.renew.min(session.lease_length / 2) {
             return Ok(());
         }
         // A fleet that has grown renews less often, so the daemon needs a new session with a longer lease.
-        match pace.renew > session.lasts / 2 {
+        match pace.renew > session.lease_length / 2 {
             true => self.begin_session(storage)?,
             false => self.renew(storage, &session)?,
         }
         self.count()?;
         // Writing the heartbeat also tests whether etcd accepts writes again after a failure.
-        if session.noted.elapsed() >= pace.note || self.recording.now().is_some() {
-            self.note_presence(storage, session.token)?;
+        if session.last_heartbeat.elapsed() >= pace.heartbeat || self.write_trouble.now().is_some() {
+            self.write_heartbeat(storage, session.token)?;
         }
         Ok(())
     }
@@ -212,20 +212,20 @@ impl EtcdLedger {
             self.look_for_neighbours()?;
         }
         let kinds = ["storage", "session"];
-        let counted = self.read(kinds.map(|kind| self.keys.all(kind).counted()))?;
+        let counted = self.read(kinds.map(|kind| self.keys.all(kind).count_only()))?;
         let [mut size, mut present] = counted.map(|found| usize::try_from(found.count.0).unwrap_or(0));
         // Read all keys, which is costly, only if some may be foreign. A host joins with both keys, so one alone is
         // suspect.
         let before = self.census.lock().as_ref().map_or((0, 0), |c| (c.present + c.absent, c.absent));
         let is_suspect = present > size || size > before.0 && size - present > before.1;
-        if self.has_strangers.swap(false, Ordering::Relaxed) || is_suspect {
-            let [storages, sessions] = self.read_parts(kinds)?;
+        if self.saw_foreign_key.swap(false, Ordering::Relaxed) || is_suspect {
+            let [storages, sessions] = self.read_paged(kinds)?;
             let count = |kind, found: &RangeResponse| {
-                found.kvs.iter().filter(|entry| self.named(kind, entry).is_some()).count()
+                found.kvs.iter().filter(|entry| self.storage_in_key(kind, entry).is_some()).count()
             };
             [size, present] = [count("storage", &storages), count("session", &sessions)];
         }
-        self.size.store(size, Ordering::Relaxed);
+        self.fleet_size.store(size, Ordering::Relaxed);
         *self.census.lock() = Some(Census { present, absent: size.saturating_sub(present) });
         Ok(size)
     }
@@ -236,20 +236,20 @@ impl EtcdLedger {
         sessions.keys().next().copied().filter(|_| sessions.len() == 1)
     }
 
-    fn note_presence(&self, storage: Uuid, token: Token) -> Result<()> {
-        self.change_as(storage, token, vec![self.put_seen(storage)])?;
+    fn write_heartbeat(&self, storage: Uuid, token: Token) -> Result<()> {
+        self.commit_if_token(storage, token, vec![self.put_seen(storage)])?;
         if let Some(session) = self.sessions.lock().get_mut(&storage) {
-            session.noted = Instant::now();
+            session.last_heartbeat = Instant::now();
         }
         Ok(())
     }
 
     /// Commits `change` only if the storage still has `token`, since another daemon may have taken its identity.
-    pub(super) fn change_as(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
+    pub(super) fn commit_if_token(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
         let key = self.keys.storage(storage);
         let [found] = self.read_keys([&key])?;
         let Some(entry) = found.one() else { return Ok(false) };
-        require_token(storage, rows::record::<StorageRow>(entry)?.token, token)?;
+        require_token(storage, rows::parse_row::<StorageRow>(entry)?.token, token)?;
         self.commit(vec![Compare::unchanged(&key, found.revision())], change)
     }
 
@@ -263,13 +263,13 @@ impl EtcdLedger {
         let session = self.sessions.lock().remove(&storage);
         let Some(session) = session.filter(|_| self.client.require_answering().is_ok()) else { return };
         let change = vec![Op::delete(&self.keys.session(storage)), self.put_seen(storage)];
-        if let Err(e) = self.change_as(storage, session.token, change) {
+        if let Err(e) = self.commit_if_token(storage, session.token, change) {
             log::warn!("cannot end this daemon's session: {e}");
         }
     }
 
     fn renew(&self, storage: Uuid, session: &Session) -> Result<()> {
-        let renewed: Renewed = self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
+        let renewed: LeaseRenewed = self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
         if renewed.result.seconds <= Int(0) {
             return self.begin_session(storage);
         }
@@ -285,21 +285,21 @@ impl EtcdLedger {
     /// [`Kind::Stale`] if another daemon has registered the storage since.
     pub(super) fn begin_session(&self, storage: Uuid) -> Result<()> {
         let Some(token) = self.own_token(storage) else { return Ok(()) };
-        let session = self.session(token)?;
-        if self.change_as(storage, token, vec![self.put_session(storage, &session)])?
+        let session = self.grant_session(token)?;
+        if self.commit_if_token(storage, token, vec![self.put_session(storage, &session)])?
             && let Some(kept) = self.sessions.lock().get_mut(&storage)
         {
-            *kept = Session { follows: kept.follows, ..session };
+            *kept = Session { previous_revision: kept.previous_revision, ..session };
         }
         Ok(())
     }
 
-    fn session(&self, token: Token) -> Result<Session> {
-        let lasts = Duration::from_secs((3 * self.even_pace().renew).as_secs());
-        let granted: Granted =
-            self.client.call("/v3/lease/grant", &json!({ "TTL": lasts.as_secs().to_string() }))?;
+    fn grant_session(&self, token: Token) -> Result<Session> {
+        let lease_length = Duration::from_secs((3 * self.pace_without_jitter().renew).as_secs());
+        let granted: LeaseGranted =
+            self.client.call("/v3/lease/grant", &json!({ "TTL": lease_length.as_secs().to_string() }))?;
         let now = Instant::now();
-        Ok(Session { token, lease: granted.id, lasts, renewed: now, noted: now, follows: Int(0) })
+        Ok(Session { token, lease: granted.id, lease_length, renewed: now, last_heartbeat: now, previous_revision: Int(0) })
     }
 
     fn put_session(&self, storage: Uuid, session: &Session) -> Op {

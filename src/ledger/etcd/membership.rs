@@ -34,7 +34,7 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::liveness::Liveness;
 use super::members::Claim;
-use super::watermarks::no_member;
+use super::watermarks::not_a_member_error;
 use super::wire::Int;
 use crate::config::EtcdSettings;
 use crate::error::{Kind, Result};
@@ -157,7 +157,7 @@ impl Membership {
 
     fn choose_identity(&self, other_host: &str) -> Result<NewIdentity> {
         let old = self.storage.identity();
-        let first = self.ledger.last_registration(old)?.ok_or_else(|| no_member(old))?.first;
+        let first = self.ledger.last_registration(old)?.ok_or_else(|| not_a_member_error(old))?.first;
         let storage = Uuid::new_v4();
         log::warn!(
             "another daemon, on host {other_host}, uses the identity {old}, so one of the two stores is a copy. \
@@ -181,7 +181,7 @@ impl Membership {
 /// Renews the session also while nobody polls, as during a scan. A copy would take a silent daemon for dead.
 fn keep_renewing(ledger: &Weak<EtcdLedger>) {
     while let Some(ledger) = ledger.upgrade() {
-        let pace = ledger.even_pace();
+        let pace = ledger.pace_without_jitter();
         let mut pause = pace.poll;
         if let Some(storage) = ledger.only_storage()
             && let Err(e) = ledger.renew_if_due(storage)

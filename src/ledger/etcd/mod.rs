@@ -80,16 +80,16 @@ pub struct EtcdLedger {
     /// The list of tenants that the daemon last compared with etcd, with the storage's identity and the time.
     recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>, Instant)>>,
     /// The number of members, as last counted.
-    size: AtomicUsize,
+    fleet_size: AtomicUsize,
     /// Whether recording the complete requests has failed. The next poll then tries again.
-    unsettled: AtomicBool,
+    has_unrecorded_completions: AtomicBool,
     /// The numbers of present and absent members, as last counted.
     census: Mutex<Option<Census>>,
     /// The ongoing failure to write to etcd, if any.
-    recording: Lasting,
+    write_trouble: Lasting,
     /// Whether a foreign key was seen below the prefix since the last count, and whether one was ever logged.
-    has_strangers: AtomicBool,
-    has_warned: AtomicBool,
+    saw_foreign_key: AtomicBool,
+    has_logged_foreign_key: AtomicBool,
     /// A warning for the operator that another fleet's prefix overlaps this one.
     advice: Mutex<Option<String>>,
 }
@@ -111,12 +111,12 @@ impl EtcdLedger {
             standings: Mutex::default(),
             before_joining: OnceLock::new(),
             recorded_tenants: Mutex::default(),
-            size: AtomicUsize::new(0),
-            unsettled: AtomicBool::new(false),
+            fleet_size: AtomicUsize::new(0),
+            has_unrecorded_completions: AtomicBool::new(false),
             census: Mutex::default(),
-            recording: Lasting::default(),
-            has_strangers: AtomicBool::new(false),
-            has_warned: AtomicBool::new(false),
+            write_trouble: Lasting::default(),
+            saw_foreign_key: AtomicBool::new(false),
+            has_logged_foreign_key: AtomicBool::new(false),
             advice: Mutex::default(),
             host: host_name(),
             store_path: None,
@@ -143,7 +143,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn identity(&self) -> Result<Option<Uuid>> {
-        self.begun().map(Some)
+        self.get_or_create_id().map(Some)
     }
 
     fn raise(&self, least: Generation) -> Result<()> {
@@ -155,7 +155,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
-        self.make(scope, mode, id)
+        self.submit_request(scope, mode, id)
     }
 
     fn bumped(&self) -> Result<Generation> {
@@ -173,7 +173,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn is_request(&self, generation: Generation, mark: Uuid) -> Result<bool> {
-        self.has_mark(generation, mark)
+        self.request_has_mark(generation, mark)
     }
 
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
@@ -181,13 +181,13 @@ impl Ledger for EtcdLedger {
     }
 
     fn note_failure(&self, generation: Generation, error: &str) -> Result<()> {
-        self.failed(generation, error)
+        self.record_failure(generation, error)
     }
 
     fn request(&self, name: &RequestName) -> Result<Request> {
         match name {
-            RequestName::Id(id) => self.by_id(id),
-            RequestName::Generation(generation) => self.by_generation(*generation),
+            RequestName::Id(id) => self.request_by_id(id),
+            RequestName::Generation(generation) => self.request_by_generation(*generation),
         }
     }
 
@@ -216,7 +216,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn unrecorded(&self) -> Option<Trouble> {
-        self.recording.now()
+        self.write_trouble.now()
     }
 
     fn advice(&self) -> Option<String> {
@@ -246,10 +246,10 @@ impl Ledger for EtcdLedger {
 #[cfg(any(test, feature = "fuzzing"))]
 /// A fuzz target: parses `bytes` as each type of response, and its values as each type of row.
 pub(super) fn fuzz(bytes: &[u8]) {
-    use wire::{Authenticated, Granted, RangeResponse, Refusal, Renewed, TxnAnswer, Version};
-    drop(serde_json::from_slice::<serde_json::Value>(bytes).map(|answer| Refusal::of(&answer)));
-    drop(serde_json::from_slice::<Granted>(bytes));
-    drop(serde_json::from_slice::<Renewed>(bytes));
+    use wire::{Authenticated, LeaseGranted, RangeResponse, Refusal, LeaseRenewed, TxnAnswer, Version};
+    drop(serde_json::from_slice::<serde_json::Value>(bytes).map(|answer| Refusal::in_response(&answer)));
+    drop(serde_json::from_slice::<LeaseGranted>(bytes));
+    drop(serde_json::from_slice::<LeaseRenewed>(bytes));
     drop(serde_json::from_slice::<Authenticated>(bytes));
     drop(serde_json::from_slice::<Version>(bytes).map(|version| version.is_at_least((3, 4))));
     let transaction = serde_json::from_slice::<TxnAnswer>(bytes).map(|answer| answer.responses);
@@ -260,10 +260,10 @@ pub(super) fn fuzz(bytes: &[u8]) {
         drop(rows::member(&RangeResponse::default(), &found));
         for entry in &found.kvs {
             drop(rows::to_floor(entry));
-            drop(rows::record::<rows::RequestRow>(entry).map(|row| row.request(crate::scope::Generation(1))));
-            drop(rows::record::<rows::DoneRow>(entry));
-            drop(rows::record::<rows::BaselineRow>(entry));
-            drop(rows::record::<rows::FailRow>(entry));
+            drop(rows::parse_row::<rows::RequestRow>(entry).map(|row| row.request(crate::scope::Generation(1))));
+            drop(rows::parse_row::<rows::DoneRow>(entry));
+            drop(rows::parse_row::<rows::BaselineRow>(entry));
+            drop(rows::parse_row::<rows::FailRow>(entry));
         }
     }
 }

@@ -16,12 +16,12 @@ use crate::error::{Kind, Result, invalid};
 
 impl EtcdLedger {
     /// Refuses to create a ledger whose prefix would lie within another ledger's prefix, or contain it.
-    pub(super) fn require_own_place(&self) -> Result<()> {
+    pub(super) fn refuse_nested_prefix(&self) -> Result<()> {
         let other = match self.fleet_around()? {
             Some(around) => Some(around),
             None => {
                 let [found] = self.read([self.keys.everything().first(limits::ETCD_PART)])?;
-                let keys = found.kvs.iter().filter_map(|entry| self.keys.within(&entry.key.0));
+                let keys = found.kvs.iter().filter_map(|entry| self.keys.after_prefix(&entry.key.0));
                 self.fleet_within(keys.flat_map(directories).collect())?
             }
         };
@@ -59,9 +59,9 @@ impl EtcdLedger {
     }
 
     /// Notes that a foreign key was found below the prefix and is ignored. Only the first such key is logged.
-    pub(super) fn pass_over(&self, entry: &KeyValue) {
-        self.has_strangers.store(true, Ordering::Relaxed);
-        if !self.has_warned.swap(true, Ordering::Relaxed) {
+    pub(super) fn note_foreign_key(&self, entry: &KeyValue) {
+        self.saw_foreign_key.store(true, Ordering::Relaxed);
+        if !self.has_logged_foreign_key.swap(true, Ordering::Relaxed) {
             let key = String::from_utf8_lossy(&entry.key.0);
             log::warn!(
                 "ignoring the etcd key {key} and others like it: they do not belong to the fleet {}",

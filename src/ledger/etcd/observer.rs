@@ -36,10 +36,10 @@ impl EtcdLedger {
         let [floors, baselines, storages] = self.read([
             self.keys.all("floor"),
             self.keys.all("baseline"),
-            self.keys.all("storage").counted(),
+            self.keys.all("storage").count_only(),
         ])?;
         // The fleet's size sets the pace of the polls.
-        self.size.store(usize::try_from(storages.count.0).unwrap_or(0), Ordering::Relaxed);
+        self.fleet_size.store(usize::try_from(storages.count.0).unwrap_or(0), Ordering::Relaxed);
         let removed = self.latest_removals(&floors)?;
         Ok(Some(FleetRemovals { version, removed, baseline: self.to_baseline(&floors, &baselines)? }))
     }

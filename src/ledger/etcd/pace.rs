@@ -24,32 +24,32 @@ pub(super) struct Pace {
     /// The time between two renewals of the lease. The lease lasts three times as long.
     pub(super) renew: Duration,
     /// The time between two heartbeats (writes of the key `seen`), which outlast the lease.
-    pub(super) note: Duration,
+    pub(super) heartbeat: Duration,
 }
 
 impl Pace {
     /// The pace for a fleet of `size` members: the shortest intervals that keep the whole fleet within the rate limits.
-    fn of(size: usize) -> Pace {
+    fn for_fleet_size(size: usize) -> Pace {
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let shared =
             |least: Duration, each_second: u32| least.max(Duration::from_secs(1) * size / each_second);
         Pace {
             poll: shared(limits::ETCD_POLL, limits::ETCD_POLLS_A_SECOND),
             renew: shared(limits::ETCD_LEASE / 3, limits::ETCD_RENEWALS_A_SECOND),
-            note: shared(limits::ETCD_NOTE, limits::ETCD_NOTES_A_SECOND),
+            heartbeat: shared(limits::ETCD_NOTE, limits::ETCD_NOTES_A_SECOND),
         }
     }
 
     /// Scales the intervals by a factor from 0.75 to 1.25, so that daemons which started together drift apart.
-    fn spread(self, random: u8) -> Pace {
+    fn with_jitter(self, random: u8) -> Pace {
         let by = |interval: Duration| interval.mul_f64(0.75 + f64::from(random) / 510.0);
-        Pace { poll: by(self.poll), renew: by(self.renew), note: by(self.note) }
+        Pace { poll: by(self.poll), renew: by(self.renew), heartbeat: by(self.heartbeat) }
     }
 
     /// The age by which a running daemon has surely renewed its lease. The daemon checks only once per poll whether a
     /// renewal is due, and may be slow.
     pub(super) fn latest_renewal(self) -> Duration {
-        let last = self.spread(u8::MAX);
+        let last = self.with_jitter(u8::MAX);
         last.renew + last.poll + Duration::from_secs(3)
     }
 }
@@ -57,24 +57,24 @@ impl Pace {
 impl EtcdLedger {
     /// The current intervals, with fresh random jitter.
     pub(super) fn pace(&self) -> Pace {
-        self.even_pace().spread(Uuid::new_v4().as_bytes()[0])
+        self.pace_without_jitter().with_jitter(Uuid::new_v4().as_bytes()[0])
     }
 
     /// The current intervals, without jitter.
-    pub(super) fn even_pace(&self) -> Pace {
-        Pace::of(self.size.load(Ordering::Relaxed))
+    pub(super) fn pace_without_jitter(&self) -> Pace {
+        Pace::for_fleet_size(self.fleet_size.load(Ordering::Relaxed))
     }
 
     /// The longest time from a daemon's death until the census shows it as absent: its lease, plus the time to a count.
     pub(crate) fn time_to_count_as_absent(&self) -> Duration {
-        let pace = self.even_pace();
+        let pace = self.pace_without_jitter();
         3 * pace.renew + pace.latest_renewal()
     }
 
     /// Calls `heard` whenever a request is submitted or completed, for up to [`limits::ETCD_WATCH`]. In a large fleet it
     /// only sleeps, because etcd would need a stream for each daemon, and all would poll at once.
     pub(super) fn watch_requests(&self, heard: &dyn Fn()) -> Result<()> {
-        let size = self.size.load(Ordering::Relaxed);
+        let size = self.fleet_size.load(Ordering::Relaxed);
         if size > limits::ETCD_WATCHERS {
             std::thread::sleep(limits::ETCD_WATCH);
             return Ok(());
@@ -84,7 +84,7 @@ impl EtcdLedger {
             Duration::from_secs(1) * u32::try_from(size).unwrap_or(u32::MAX) / limits::ETCD_POLLS_A_SECOND;
         let later = most.mul_f64(f64::from(Uuid::new_v4().as_bytes()[0]) / 256.0);
         let create = json!({ "create_request": self.keys.all("open") });
-        self.client.follow("/v3/watch", &create, &|| {
+        self.client.stream("/v3/watch", &create, &|| {
             std::thread::sleep(later);
             heard();
         })?;
@@ -99,29 +99,29 @@ mod tests {
     #[test]
     fn a_daemon_that_renews_as_late_as_any_is_not_taken_for_gone() {
         for size in [1, 1_000, 100_000] {
-            let pace = Pace::of(size);
+            let pace = Pace::for_fleet_size(size);
             for random in [0, 128, 255] {
-                let own = pace.spread(random);
+                let own = pace.with_jitter(random);
                 assert!(own.renew + own.poll < pace.latest_renewal(), "{size}");
             }
         }
-        assert!(Pace::of(1).latest_renewal().as_secs() <= limits::ETCD_ABSENCE_SECONDS as u64);
+        assert!(Pace::for_fleet_size(1).latest_renewal().as_secs() <= limits::ETCD_ABSENCE_SECONDS as u64);
     }
 
     #[test]
     fn a_small_fleet_asks_often_and_a_large_one_asks_no_more_in_all() {
-        let small = Pace::of(0);
-        assert_eq!((small, small), (Pace::of(1), Pace::of(100)));
+        let small = Pace::for_fleet_size(0);
+        assert_eq!((small, small), (Pace::for_fleet_size(1), Pace::for_fleet_size(100)));
         assert_eq!(small.poll, limits::ETCD_POLL);
         for size in [1_000, 10_000, 100_000] {
-            let pace = Pace::of(size);
+            let pace = Pace::for_fleet_size(size);
             let each_second = |interval: Duration| size as f64 / interval.as_secs_f64();
             assert!(each_second(pace.poll) <= f64::from(limits::ETCD_POLLS_A_SECOND) * 1.001);
             assert!(each_second(pace.renew) <= f64::from(limits::ETCD_RENEWALS_A_SECOND) * 1.001);
-            assert!(each_second(pace.note) <= f64::from(limits::ETCD_NOTES_A_SECOND) * 1.001);
+            assert!(each_second(pace.heartbeat) <= f64::from(limits::ETCD_NOTES_A_SECOND) * 1.001);
         }
         for random in [0, 128, 255] {
-            let spread = small.spread(random);
+            let spread = small.with_jitter(random);
             assert!(spread.poll >= small.poll.mul_f64(0.75) && spread.poll <= small.poll.mul_f64(1.251));
         }
     }

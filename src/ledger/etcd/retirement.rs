@@ -33,13 +33,13 @@ impl EtcdLedger {
         self.until_committed(|| {
             let [found, retired, highest, seen, session] =
                 self.read_keys([&mine, &gone, &seq, &seen_key, &session_key])?;
-            if Member::known(self.member(storage, &found, &retired)?, storage)?.retired {
+            if Member::require_registered(self.member(storage, &found, &retired)?, storage)?.retired {
                 return Ok(Some(()));
             }
             let entry = found.one().ok_or_else(|| corrupt("a member's entry is missing"))?;
-            let StorageRow { token, first, host, registered_ms, .. } = rows::record(entry)?;
+            let StorageRow { token, first, host, registered_ms, .. } = rows::parse_row(entry)?;
             if must_be_absent && session.one().is_some_and(|entry| entry.mod_revision != left_behind) {
-                return Err(runs(storage, &host));
+                return Err(daemon_running_error(storage, &host));
             }
             let seen_ms = seen.one().map(rows::milliseconds).transpose()?.unwrap_or(registered_ms);
             // The requests up to `last` stop waiting for this storage, and it is not a target of later ones.
@@ -67,7 +67,7 @@ impl EtcdLedger {
             step!("ledger.forget");
             Ok(self.commit(compare, [change, self.delete_holdings(storage)].concat())?.then_some(()))
         })?;
-        self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
+        self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
         if let Err(e) = self.trim_retired(storage).and_then(|()| self.drop_oldest_retired()) {
             log::warn!("cannot delete all keys of the retired storage {storage} (forget it again): {e}");
         }
@@ -106,7 +106,7 @@ impl EtcdLedger {
     /// keys, which remain if an older release retired it.
     fn trim_retired(&self, storage: Uuid) -> Result<()> {
         let [acked] = self.read([self.keys.acks_of(storage)])?;
-        let acked = self.marks(&acked)?.remove(&storage).unwrap_or_default();
+        let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
         let mut change = self.delete_holdings(storage);
         for (tenant, generation) in acked.tenants {
             if generation <= acked.global {
@@ -121,11 +121,11 @@ impl EtcdLedger {
 
     /// Leaves only `gone/{id}` of the storages that were retired longest ago, except those that a kept request names.
     fn drop_oldest_retired(&self) -> Result<()> {
-        let [found] = self.read_parts(["retired"])?;
+        let [found] = self.read_paged(["retired"])?;
         let mut retired = Vec::new();
         for entry in &found.kvs {
-            if let Some(storage) = self.named("retired", entry) {
-                retired.push((entry.mod_revision, storage, rows::record::<RetiredRow>(entry)?));
+            if let Some(storage) = self.storage_in_key("retired", entry) {
+                retired.push((entry.mod_revision, storage, rows::parse_row::<RetiredRow>(entry)?));
             }
         }
         retired.sort_by_key(|(revision, ..)| *revision);
@@ -148,18 +148,18 @@ impl EtcdLedger {
     /// overdue, or fails if that would take too long. Returns the revision of the dead daemon's session, or 0.
     fn require_absent(&self, storage: Uuid) -> Result<Int> {
         let takes_long =
-            self.even_pace().latest_renewal().as_secs().cast_signed() > limits::ETCD_ABSENCE_SECONDS;
-        let mut may_wait = |host: &str| if takes_long { Err(runs(storage, host)) } else { Ok(()) };
+            self.pace_without_jitter().latest_renewal().as_secs().cast_signed() > limits::ETCD_ABSENCE_SECONDS;
+        let mut may_wait = |host: &str| if takes_long { Err(daemon_running_error(storage, host)) } else { Ok(()) };
         match self.watch_session(storage, &mut may_wait)? {
             Liveness::Silent { session } => Ok(session),
             Liveness::Stopped { .. } => Ok(Int(0)),
-            Liveness::Running { host } => Err(runs(storage, &host)),
+            Liveness::Running { host } => Err(daemon_running_error(storage, &host)),
         }
     }
 }
 
 /// The error that keeps an operator from retiring a storage whose daemon is running.
-fn runs(storage: Uuid, host: &str) -> Error {
+fn daemon_running_error(storage: Uuid, host: &str) -> Error {
     Error::new(
         Kind::Busy,
         format!(

@@ -15,8 +15,8 @@ impl EtcdLedger {
     /// Every current or retired store of the fleet, with its watermarks.
     pub(crate) fn roster_with_watermarks(&self) -> Result<Vec<RosterEntry>> {
         let mut roster = self.roster()?;
-        let [acked] = self.read_parts(["ack"])?;
-        let mut acked = self.marks(&acked)?;
+        let [acked] = self.read_paged(["ack"])?;
+        let mut acked = self.parse_watermarks(&acked)?;
         for entry in &mut roster {
             entry.status.acked = acked.remove(&entry.status.storage).unwrap_or_default();
         }
@@ -26,20 +26,20 @@ impl EtcdLedger {
     /// Every current or retired store of the fleet. `acked` is left empty, since it would take a key for each tenant.
     pub(crate) fn roster(&self) -> Result<Vec<RosterEntry>> {
         let [storages, retired, sessions, seen] =
-            self.read_parts(["storage", "retired", "session", "seen"])?;
+            self.read_paged(["storage", "retired", "session", "seen"])?;
         let now_ms = now_ms();
         let here: BTreeSet<Uuid> =
-            sessions.kvs.iter().filter_map(|entry| self.named("session", entry)).collect();
+            sessions.kvs.iter().filter_map(|entry| self.storage_in_key("session", entry)).collect();
         let mut last = BTreeMap::new();
         for entry in &seen.kvs {
-            if let Some(storage) = self.named("seen", entry) {
+            if let Some(storage) = self.storage_in_key("seen", entry) {
                 last.insert(storage, rows::milliseconds(entry)?);
             }
         }
         let mut members = Vec::new();
         for entry in &storages.kvs {
-            if let Some(storage) = self.named("storage", entry) {
-                members.push((storage, rows::record::<StorageRow>(entry)?));
+            if let Some(storage) = self.storage_in_key("storage", entry) {
+                members.push((storage, rows::parse_row::<StorageRow>(entry)?));
             }
         }
         let mut running_on = BTreeMap::<&str, Vec<(Uuid, &StorageRow)>>::new();
@@ -64,8 +64,8 @@ impl EtcdLedger {
             roster.push(RosterEntry { status, replaced_by: successor.map(|(storage, _)| *storage) });
         }
         for entry in &retired.kvs {
-            let Some(storage) = self.named("retired", entry) else { continue };
-            let row = rows::record::<RetiredRow>(entry)?;
+            let Some(storage) = self.storage_in_key("retired", entry) else { continue };
+            let row = rows::parse_row::<RetiredRow>(entry)?;
             let status = StorageStatus {
                 storage,
                 host: row.host,

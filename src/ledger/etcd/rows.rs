@@ -150,24 +150,24 @@ impl RequestRow {
     pub(super) fn request(&self, generation: Generation) -> Result<Request> {
         let scope = self.scope()?;
         let id = self.id.clone();
-        let made = Request::made(generation, scope, self.mode, id, Vec::new(), self.submitted_ms);
+        let made = Request::new(generation, scope, self.mode, id, Vec::new(), self.submitted_ms);
         let state = if self.completed_ms.is_some() { RequestState::Complete } else { RequestState::Pending };
         Ok(Request { state, completed_ms: self.completed_ms, ..made })
     }
 }
 
 /// Parses a key's value as JSON.
-pub(super) fn record<T: serde::de::DeserializeOwned>(entry: &KeyValue) -> Result<T> {
+pub(super) fn parse_row<T: serde::de::DeserializeOwned>(entry: &KeyValue) -> Result<T> {
     // Replace the error, since `from_text` returns one that would blame the store's disk.
-    row::from_text(&text(entry)?).map_err(|e| corrupt(format!("{}: {e}", shown(entry))))
+    row::from_text(&text(entry)?).map_err(|e| corrupt(format!("{}: {e}", key_name(entry))))
 }
 
 fn text(entry: &KeyValue) -> Result<String> {
     String::from_utf8(entry.value.0.clone())
-        .map_err(|_| corrupt(format!("{} is not UTF-8 text", shown(entry))))
+        .map_err(|_| corrupt(format!("{} is not UTF-8 text", key_name(entry))))
 }
 
-fn shown(entry: &KeyValue) -> String {
+fn key_name(entry: &KeyValue) -> String {
     String::from_utf8_lossy(&entry.key.0).into_owned()
 }
 
@@ -175,23 +175,23 @@ fn shown(entry: &KeyValue) -> String {
 pub(super) fn number(found: &RangeResponse) -> Result<Generation> {
     found.one().map_or(Ok(Generation(0)), |entry| {
         keys::to_number(&entry.value.0)
-            .ok_or_else(|| corrupt(format!("{} does not hold a number", shown(entry))))
+            .ok_or_else(|| corrupt(format!("{} does not hold a number", key_name(entry))))
     })
 }
 
 /// Parses a key's value as a time in milliseconds since 1970.
 pub(super) fn milliseconds(entry: &KeyValue) -> Result<u64> {
-    text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", shown(entry))))
+    text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", key_name(entry))))
 }
 
 /// The generation that the last bump moved the ledger to, from the key `bump`. It is 0 if there was no bump.
 pub(super) fn bumped(found: &RangeResponse) -> Result<Generation> {
-    found.one().map_or(Ok(Generation(0)), |entry| Ok(record::<BumpRow>(entry)?.to))
+    found.one().map_or(Ok(Generation(0)), |entry| Ok(parse_row::<BumpRow>(entry)?.to))
 }
 
 /// The baseline's row, if the fleet has one.
 pub(super) fn baseline(found: &RangeResponse) -> Result<Option<BaselineRow>> {
-    found.one().map(record).transpose()
+    found.one().map(parse_row).transpose()
 }
 
 /// Encodes the value of a `floor` key: the physical and the logical generation, and the mark of the latest request.
@@ -209,43 +209,43 @@ pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
         let mark = Uuid::parse_str(part()?).ok()?;
         part().is_none().then_some((Floor { physical, logical }, mark))
     })();
-    floor.ok_or_else(|| corrupt(format!("{} does not hold two numbers and a UUID", shown(entry))))
+    floor.ok_or_else(|| corrupt(format!("{} does not hold two numbers and a UUID", key_name(entry))))
 }
 
 /// A storage's registration, from its `storage` and `retired` keys.
 pub(super) fn member(storage: &RangeResponse, retired: &RangeResponse) -> Result<Option<Member>> {
     if let Some(entry) = retired.one() {
-        let token = record::<RetiredRow>(entry)?.token;
+        let token = parse_row::<RetiredRow>(entry)?.token;
         return Ok(Some(Member { token, retired: true }));
     }
     let Some(entry) = storage.one() else { return Ok(None) };
-    Ok(Some(Member { token: record::<StorageRow>(entry)?.token, retired: false }))
+    Ok(Some(Member { token: parse_row::<StorageRow>(entry)?.token, retired: false }))
 }
 
 /// The ledger's highest generation when a storage joined, and when it was retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stay {
+struct MemberSpan {
     first: Generation,
     last: Option<Generation>,
 }
 
 /// Every current or retired storage, with the generations that it is a target of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Members(BTreeMap<Uuid, Stay>);
+pub(super) struct Members(BTreeMap<Uuid, MemberSpan>);
 
 impl Members {
-    pub(super) fn of(
+    pub(super) fn from_rows(
         storages: &RangeResponse,
         retired: &RangeResponse,
         name: impl Fn(&str, &KeyValue) -> Option<Uuid>,
     ) -> Result<Members> {
         let mut members = BTreeMap::new();
         for (id, entry) in storages.kvs.iter().filter_map(|entry| Some((name("storage", entry)?, entry))) {
-            members.insert(id, Stay { first: record::<StorageRow>(entry)?.first, last: None });
+            members.insert(id, MemberSpan { first: parse_row::<StorageRow>(entry)?.first, last: None });
         }
         for (id, entry) in retired.kvs.iter().filter_map(|entry| Some((name("retired", entry)?, entry))) {
-            let RetiredRow { first, last, .. } = record(entry)?;
-            members.insert(id, Stay { first, last: Some(last) });
+            let RetiredRow { first, last, .. } = parse_row(entry)?;
+            members.insert(id, MemberSpan { first, last: Some(last) });
         }
         Ok(Members(members))
     }
@@ -253,7 +253,7 @@ impl Members {
     /// The targets of a generation, in order of their identity.
     pub(super) fn targets(&self, generation: Generation) -> Vec<Uuid> {
         let is_target =
-            |stay: &Stay| stay.first < generation && stay.last.is_none_or(|last| generation <= last);
+            |stay: &MemberSpan| stay.first < generation && stay.last.is_none_or(|last| generation <= last);
         self.0.iter().filter(|(_, stay)| is_target(stay)).map(|(id, _)| *id).collect()
     }
 
@@ -264,7 +264,7 @@ impl Members {
 
 /// The stored parts of a request: the values of its `req`, `done` and `fail` keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Made {
+pub(super) struct StoredRequest {
     pub(super) generation: Generation,
     pub(super) row: RequestRow,
     pub(super) done: Option<DoneRow>,
@@ -272,8 +272,8 @@ pub(super) struct Made {
 }
 
 /// Derives a request's targets and state. For a complete request, `marks` needs only the retired storages' watermarks.
-pub(super) fn assemble(made: Made, members: &Members, marks: &BTreeMap<Uuid, Applied>) -> Result<Request> {
-    let Made { generation, row, done, failed } = made;
+pub(super) fn assemble(made: StoredRequest, members: &Members, marks: &BTreeMap<Uuid, Applied>) -> Result<Request> {
+    let StoredRequest { generation, row, done, failed } = made;
     let mut request = row.request(generation)?;
     let has_done = |id: &Uuid| {
         (done.is_some() && !members.is_retired(*id))
@@ -305,8 +305,8 @@ mod tests {
     use super::super::wire::{Bytes, Int};
     use super::*;
 
-    fn stay(first: u64, last: Option<u64>) -> Stay {
-        Stay { first: Generation(first), last: last.map(Generation) }
+    fn stay(first: u64, last: Option<u64>) -> MemberSpan {
+        MemberSpan { first: Generation(first), last: last.map(Generation) }
     }
 
     fn id(n: u128) -> Uuid {
@@ -335,14 +335,14 @@ mod tests {
             failed_ms: Some(6),
             error: "no".into(),
         });
-        let made = Made { generation: Generation(4), row, done: None, failed: failed.clone() };
+        let made = StoredRequest { generation: Generation(4), row, done: None, failed: failed.clone() };
         let mut marks: BTreeMap<Uuid, Applied> = [(id(1), mark(4)), (id(2), mark(3))].into();
         let half = assemble(made.clone(), &members, &marks).unwrap();
         assert_eq!((half.state, half.acked, half.retired), (RequestState::Failed, vec![id(1)], vec![id(3)]));
         assert_eq!((half.last_error.as_deref(), half.failed_attempts), (Some("at h: no"), 2));
         assert_eq!(half.failed_ms, Some(6));
         let of_another = failed.clone().map(|f| FailRow { storage: Some(id(1)), ..f });
-        let over = assemble(Made { failed: of_another, ..made.clone() }, &members, &marks).unwrap();
+        let over = assemble(StoredRequest { failed: of_another, ..made.clone() }, &members, &marks).unwrap();
         assert_eq!(
             (over.state, over.last_error),
             (RequestState::Pending, None),
@@ -352,7 +352,7 @@ mod tests {
         let whole = assemble(made.clone(), &members, &marks).unwrap();
         assert_eq!((whole.state, whole.last_error, whole.failed_attempts), (RequestState::Complete, None, 2));
         // A complete request needs only the watermarks of the retired storages.
-        let made = Made { done: Some(DoneRow { completed_ms: 9 }), ..made };
+        let made = StoredRequest { done: Some(DoneRow { completed_ms: 9 }), ..made };
         let whole = assemble(made, &members, &[(id(3), mark(4))].into()).unwrap();
         assert_eq!((whole.acked, whole.retired), (vec![id(1), id(2), id(3)], vec![]));
     }
@@ -373,7 +373,7 @@ mod tests {
             let entry = found.one().unwrap();
             assert_eq!(number(&found).unwrap_err().kind(), UNREADABLE);
             assert_eq!(to_floor(entry).unwrap_err().kind(), UNREADABLE);
-            assert_eq!(record::<StorageRow>(entry).unwrap_err().kind(), UNREADABLE);
+            assert_eq!(parse_row::<StorageRow>(entry).unwrap_err().kind(), UNREADABLE);
         }
         let floor = Floor { physical: Generation(3), logical: Generation(u64::MAX) };
         let kept = holding(floor_text(floor, id(7)).as_bytes());

@@ -20,17 +20,17 @@ use crate::scope::{Generation, Mode, Scope};
 impl EtcdLedger {
     /// Submits a request in one compare-and-swap. It compares `seq`, so that each generation is assigned once; `mver`, so
     /// that the targets are exactly the registered storages; and the id's key, so that an id names one request.
-    pub(super) fn make(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
+    pub(super) fn submit_request(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
         rules::check_id(id)?;
-        self.begun()?;
+        self.get_or_create_id()?;
         let nonce = Uuid::new_v4();
         let mut tried: Option<Generation> = None;
         let submitted = self.until_committed(|| {
             // The last commit may have succeeded although it seemed to fail, if the client sent it twice.
             if let Some(generation) = tried
-                && self.has_mark(generation, nonce)?
+                && self.request_has_mark(generation, nonce)?
             {
-                return Ok(Some(Submitted { request: self.by_generation(generation)?, fresh: true }));
+                return Ok(Some(Submitted { request: self.request_by_generation(generation)?, fresh: true }));
             }
             let rid = self.keys.rid(id.unwrap_or_default());
             let [seq, mver, used, floor] =
@@ -38,14 +38,14 @@ impl EtcdLedger {
             if let Some(id) = id
                 && used.one().is_some()
             {
-                return rules::answered(self.by_id(id)?, scope, mode).map(Some);
+                return rules::answered(self.request_by_id(id)?, scope, mode).map(Some);
             }
             let generation = Generation(rows::number(&seq)?.0 + 1);
             let members = self.members_at(mver.revision())?;
             let now_ms = now_ms();
             let row = RequestRow::new(scope, mode, id, nonce, now_ms);
             let targets = members.targets(generation);
-            let request = Request::made(generation, scope.clone(), mode, row.id.clone(), targets, now_ms);
+            let request = Request::new(generation, scope.clone(), mode, row.id.clone(), targets, now_ms);
 
             let mut compare = vec![
                 Compare::unchanged(&self.keys.seq(), seq.revision()),
@@ -123,13 +123,13 @@ impl EtcdLedger {
     /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all. If two
     /// hosts try this at the same time, only one commits.
     fn drop_oldest(&self) -> Result<()> {
-        let oldest = self.beyond("done", self.kept.requests)?;
+        let oldest = self.oldest_over_limit("done", self.kept.requests)?;
         if !oldest.is_empty() {
             let requests = oldest.iter().map(|(generation, _)| self.keys.numbered("req", *generation));
             let requests = self.read_all(requests.map(|key| Range::one(&key)).collect())?;
             self.drop_requests(&oldest, &requests)?;
         }
-        let oldest = self.beyond("past", self.kept.ids)?;
+        let oldest = self.oldest_over_limit("past", self.kept.ids)?;
         if oldest.is_empty() {
             return Ok(());
         }
@@ -139,7 +139,7 @@ impl EtcdLedger {
             let key = self.keys.numbered("past", *generation);
             compare.push(Compare::unchanged(&key, entry.mod_revision));
             change.push(Op::delete(&key));
-            if let Some(id) = rows::record::<RequestRow>(entry)?.id {
+            if let Some(id) = rows::parse_row::<RequestRow>(entry)?.id {
                 change.push(Op::delete(&self.keys.rid(&id)));
             }
         }
@@ -154,8 +154,8 @@ impl EtcdLedger {
             compare.push(Compare::unchanged(&key("done"), done.mod_revision));
             change.extend(["done", "req", "fail"].map(|kind| Op::delete(&key(kind))));
             if let Some(request) = request.one() {
-                let DoneRow { completed_ms } = rows::record(done)?;
-                let row: RequestRow = rows::record(request)?;
+                let DoneRow { completed_ms } = rows::parse_row(done)?;
+                let row: RequestRow = rows::parse_row(request)?;
                 if row.id.is_some() {
                     let past = RequestRow { completed_ms: Some(completed_ms), ..row };
                     change.push(Op::put(&key("past"), row::to_text(&past)));
@@ -166,7 +166,7 @@ impl EtcdLedger {
     }
 
     /// The oldest keys of a kind that exceed the limit `most`, but no more than [`limits::DROPPED_AT_ONCE`].
-    fn beyond(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
+    fn oldest_over_limit(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
         let [found] = self.read([self.keys.all(kind).first(limits::DROPPED_AT_ONCE)])?;
         let all = u64::try_from(found.count.0).unwrap_or(0);
         let excess = usize::try_from(all.saturating_sub(most)).unwrap_or(usize::MAX);

@@ -26,7 +26,7 @@ impl EtcdLedger {
 
     /// Like [`Self::read`], for a list of at most [`limits::ETCD_QUESTIONS`] ranges.
     pub(super) fn read_all(&self, ranges: Vec<Range>) -> Result<Vec<RangeResponse>> {
-        let found = self.ask(Vec::new(), ranges)?;
+        let found = self.read_transaction(Vec::new(), ranges)?;
         found.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))
     }
 
@@ -36,13 +36,13 @@ impl EtcdLedger {
         same: Vec<Compare>,
         ranges: [Range; N],
     ) -> Result<Option<[RangeResponse; N]>> {
-        let found = self.ask(same, ranges.into())?;
+        let found = self.read_transaction(same, ranges.into())?;
         let found = found
             .map(|found| found.try_into().map_err(|_| corrupt("etcd returned the wrong number of results")));
         found.transpose()
     }
 
-    fn ask(&self, same: Vec<Compare>, ranges: Vec<Range>) -> Result<Option<Vec<RangeResponse>>> {
+    fn read_transaction(&self, same: Vec<Compare>, ranges: Vec<Range>) -> Result<Option<Vec<RangeResponse>>> {
         let asked = ranges.len();
         let compares = !same.is_empty();
         let which = Op::Range(Range::one(&self.keys.ledger_id()));
@@ -68,7 +68,7 @@ impl EtcdLedger {
     /// Reads every key of these kinds in pages, since a large fleet's keys do not fit in one timely response. The result is
     /// not a snapshot. But watermarks only rise, and a member vanishes only by retirement. So if the result shows a request
     /// that was read earlier as complete, that request is complete.
-    pub(super) fn read_parts<const N: usize>(&self, kinds: [&str; N]) -> Result<[RangeResponse; N]> {
+    pub(super) fn read_paged<const N: usize>(&self, kinds: [&str; N]) -> Result<[RangeResponse; N]> {
         let part = |kind: &str| self.keys.all(kind).first(limits::ETCD_PART);
         let mut whole: [RangeResponse; N] = std::array::from_fn(|_| RangeResponse::default());
         let mut rest: Vec<(usize, Range)> =
@@ -90,7 +90,7 @@ impl EtcdLedger {
 
     /// Commits `success` if all of `compare` succeeds and the ledger's ID is unchanged. Returns whether it committed.
     pub(super) fn commit(&self, mut compare: Vec<Compare>, success: Vec<Op>) -> Result<bool> {
-        let id = self.known_ledger()?;
+        let id = self.known_ledger_id()?;
         compare.push(Compare::holds(&self.keys.ledger_id(), &id.to_string()));
         let asked = self.client.call(TXN, &Txn { compare, success, ..Txn::default() });
         let answer: Result<TxnAnswer> = asked.map_err(Error::from);
@@ -100,7 +100,7 @@ impl EtcdLedger {
             Err(e) => e.kind() != Kind::Unreachable,
         };
         if says {
-            self.recording.note("cannot write to the coordinator", &answer);
+            self.write_trouble.note("cannot write to the coordinator", &answer);
         }
         Ok(answer?.succeeded)
     }
@@ -126,13 +126,13 @@ impl EtcdLedger {
     }
 
     /// Returns the ledger's ID, and first creates the ledger if the prefix has none.
-    pub(super) fn begun(&self) -> Result<Uuid> {
+    pub(super) fn get_or_create_id(&self) -> Result<Uuid> {
         self.until_committed(|| {
             let [] = self.read([])?;
             if let Some(id) = self.ledger_id.get() {
                 return Ok(Some(*id));
             }
-            self.require_own_place()?;
+            self.refuse_nested_prefix()?;
             let key = self.keys.ledger_id();
             let txn = Txn {
                 compare: vec![Compare::unchanged(&key, super::Int(0))],
@@ -144,8 +144,8 @@ impl EtcdLedger {
         })
     }
 
-    fn known_ledger(&self) -> Result<Uuid> {
-        self.ledger_id.get().copied().map_or_else(|| self.begun(), Ok)
+    fn known_ledger_id(&self) -> Result<Uuid> {
+        self.ledger_id.get().copied().map_or_else(|| self.get_or_create_id(), Ok)
     }
 
     /// Fails if the ledger ID in a response differs from `knew`, the ID that was known before the call. The current ID
@@ -200,7 +200,7 @@ impl EtcdLedger {
     pub(crate) fn keys_by_kind(&self) -> std::collections::BTreeMap<String, usize> {
         let mut kinds = std::collections::BTreeMap::from(super::keys::KINDS.map(|kind| (kind.to_owned(), 0)));
         for (key, _) in self.dump_for_a_test() {
-            let kind = self.keys.within(key.as_bytes()).and_then(|name| name.split('/').next()).unwrap();
+            let kind = self.keys.after_prefix(key.as_bytes()).and_then(|name| name.split('/').next()).unwrap();
             *kinds.entry(kind.to_owned()).or_default() += 1;
         }
         kinds

@@ -20,10 +20,10 @@ impl EtcdLedger {
         let applied = disk.applied();
         let [row, acked] =
             self.read([Range::one(&self.keys.storage(storage)), self.keys.acks_of(storage)])?;
-        let first = rows::record::<StorageRow>(row.one().ok_or_else(|| no_member(storage))?)?.first;
-        let acked = self.marks(&acked)?.remove(&storage).unwrap_or_default();
+        let first = rows::parse_row::<StorageRow>(row.one().ok_or_else(|| not_a_member_error(storage))?)?.first;
+        let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
         let mut lowered = Vec::new();
-        for (scope, generation) in later_than(&acked, first) {
+        for (scope, generation) in scopes_above(&acked, first) {
             if !disk.is_over(&scope, generation) {
                 let own = applied.of(&scope).max(first);
                 lowered.push((scope, own));
@@ -35,21 +35,21 @@ impl EtcdLedger {
 
     /// Acknowledges under a store's new identity what it has `applied` since the generation `first`.
     pub(super) fn seed_watermarks(&self, storage: Uuid, applied: &Applied, first: Generation) -> Result<()> {
-        self.put_watermarks(storage, &later_than(applied, first))?;
-        self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
+        self.put_watermarks(storage, &scopes_above(applied, first))?;
+        self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
         Ok(())
     }
 
     fn put_watermarks(&self, storage: Uuid, watermarks: &[(Scope, Generation)]) -> Result<()> {
-        let token = self.own_token(storage).ok_or_else(|| no_member(storage))?;
+        let token = self.own_token(storage).ok_or_else(|| not_a_member_error(storage))?;
         for part in watermarks.chunks(limits::ETCD_MARKS_AT_ONCE) {
             // A poll reads the watermarks again only if `seen` has changed.
             let mut change = vec![self.put_seen(storage)];
             for (scope, generation) in part {
                 change.push(Op::put(&self.keys.ack(storage, scope), number(*generation)));
             }
-            if !self.change_as(storage, token, change)? {
-                return Err(no_member(storage));
+            if !self.commit_if_token(storage, token, change)? {
+                return Err(not_a_member_error(storage));
             }
         }
         Ok(())
@@ -57,7 +57,7 @@ impl EtcdLedger {
 }
 
 /// The scopes whose generation in `marks` is above `first`, each with that generation.
-fn later_than(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
+fn scopes_above(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
     let mut all = vec![(Scope::Global, marks.global)];
     for (tenant, generation) in &marks.tenants {
         all.push((Scope::Tenant(tenant.clone()), *generation));
@@ -66,6 +66,6 @@ fn later_than(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
     all
 }
 
-pub(super) fn no_member(storage: Uuid) -> Error {
+pub(super) fn not_a_member_error(storage: Uuid) -> Error {
     Error::new(Kind::Stale, format!("storage {storage} has just been retired, or started elsewhere"))
 }

@@ -85,7 +85,7 @@ impl Range {
     }
 
     /// Asks only for the number of keys in the range.
-    pub(super) fn counted(self) -> Range {
+    pub(super) fn count_only(self) -> Range {
         Range { count_only: true, ..self }
     }
 
@@ -231,14 +231,14 @@ pub(super) struct Response {
 
 /// The response to `/v3/lease/grant`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(super) struct Granted {
+pub(super) struct LeaseGranted {
     #[serde(rename = "ID")]
     pub(super) id: Int,
 }
 
 /// The response to `/v3/lease/keepalive`. Its TTL is 0 if the lease has expired.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(super) struct Renewed {
+pub(super) struct LeaseRenewed {
     pub(super) result: LeaseTtl,
 }
 
@@ -306,7 +306,7 @@ pub(super) struct Refusal {
 
 impl Refusal {
     /// Extracts the error from a response, if any. The HTTP status does not tell, since streams send errors with 200.
-    pub(super) fn of(answer: &Value) -> Option<Refusal> {
+    pub(super) fn in_response(answer: &Value) -> Option<Refusal> {
         let inner = match answer.get("error") {
             Some(Value::Object(_)) => &answer["error"],
             Some(_) => answer,
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn refusals_are_found_wherever_they_stand() {
-        let of = |text: &str| Refusal::of(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message));
+        let of = |text: &str| Refusal::in_response(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message));
         // The error formats of etcd 3.4, of 3.5 and later, and of the streams of both.
         for (answer, code) in [
             (r#"{"error":"etcdserver: x","message":"etcdserver: x","code":14}"#, 14),

@@ -12,7 +12,7 @@ fn storage(bench: &Bench) -> StorageFile {
     StorageFile::open(bench.database()).unwrap()
 }
 
-fn said<T: Debug>(result: Result<T>, kind: Kind) -> String {
+fn error_message<T: Debug>(result: Result<T>, kind: Kind) -> String {
     let e = result.unwrap_err();
     assert_eq!(e.kind(), kind, "{e}");
     e.to_string()
@@ -26,10 +26,10 @@ fn a_storage_takes_part_in_one_ledger_for_good() {
     let settings = server.settings();
     storage(&bench).take_part(&etcd(&settings)).unwrap();
     bench.reopen();
-    let refused = said(storage(&bench).take_part(&bench.ledger()), Kind::Invalid);
+    let refused = error_message(storage(&bench).take_part(&bench.ledger()), Kind::Invalid);
     assert!(refused.contains("--coordinator etcd://"), "{refused}");
     let other = etcd(&server.settings());
-    let refused = said(storage(&bench).take_part(&other), Kind::Stale);
+    let refused = error_message(storage(&bench).take_part(&other), Kind::Stale);
     assert!(refused.contains("is not the one"), "{refused}");
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
@@ -60,7 +60,7 @@ fn a_storage_with_a_past_joins_after_it() {
     for _ in 0..5 {
         own.submit(&tenant("a"), Mode::Physical, None).unwrap();
     }
-    let refused = said(file.take_part(&ledger), Kind::Invalid);
+    let refused = error_message(file.take_part(&ledger), Kind::Invalid);
     assert!(refused.contains("--coordinator local"), "{refused}");
     file.mark(&tenant("a"), Generation(5), 0).unwrap();
     own.ack(file.identity(), &tenant("a"), Generation(5)).unwrap();
@@ -84,7 +84,7 @@ fn a_ledger_that_went_backwards_is_refused() {
     ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
     file.note_asked(&ledger.standing(file.identity()).unwrap()).unwrap();
     ledger.restore_for_a_test(&older);
-    let refused = said(storage(&bench).take_part(&etcd(&settings)), Kind::Stale);
+    let refused = error_message(storage(&bench).take_part(&etcd(&settings)), Kind::Stale);
     assert!(refused.contains("went backwards") && refused.contains("restored"), "{refused}");
     assert_eq!(etcd(&settings).highest().unwrap(), Generation(0), "nothing was changed there");
 }
@@ -100,7 +100,7 @@ fn a_ledger_that_forgot_a_storage_is_refused() {
     let older = ledger.dump_for_a_test();
     storage(&bench).take_part(&ledger).unwrap();
     ledger.restore_for_a_test(&older);
-    let refused = said(storage(&bench).take_part(&etcd(&settings)), Kind::Stale);
+    let refused = error_message(storage(&bench).take_part(&etcd(&settings)), Kind::Stale);
     assert!(refused.contains("does not know this store"), "{refused}");
 }
 
@@ -142,9 +142,9 @@ fn a_ledger_that_went_backwards_and_on_again_is_refused() {
         }
         // Both the running daemon, before it acknowledges anything, and the next daemon's start refuse the ledger.
         let standing = ledger.standing(file.identity()).unwrap();
-        let refused = said(file.require_no_loss(&ledger, &standing), Kind::Stale);
+        let refused = error_message(file.require_no_loss(&ledger, &standing), Kind::Stale);
         assert!(refused.contains("went backwards"), "{refused}");
-        said(storage(&bench).take_part(&etcd(&settings)), Kind::Stale);
+        error_message(storage(&bench).take_part(&etcd(&settings)), Kind::Stale);
     }
 }
 
@@ -195,8 +195,8 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     file.mark(&tenant("a"), Generation(1), 0).unwrap();
     ledger.restore_for_a_test(&older);
 
-    said(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
-    let refused = said(storage(&late).take_part(&etcd(&settings)), Kind::Stale);
+    error_message(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
+    let refused = error_message(storage(&late).take_part(&etcd(&settings)), Kind::Stale);
     assert!(refused.contains("does not know this store"), "{refused}");
     let (from, to) = etcd(&settings).bump().unwrap();
     assert_eq!((from, to.0), (Generation(0), limits::BUMP_GENERATIONS));
@@ -216,12 +216,12 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
         assert_eq!(polled, [entry(&tenant("a"), made.0, Mode::Physical)], "what is marked covers none of it");
     }
     let copy = StorageFile::open(open(&copied.path(), one.storage).unwrap()).unwrap();
-    let refused = said(copy.take_part(&etcd(&settings)), Kind::Stale);
+    let refused = error_message(copy.take_part(&etcd(&settings)), Kind::Stale);
     assert!(refused.contains("is a copy"), "{refused}");
     // The ledger goes backwards a second time, which the earlier bump does not excuse.
     let ledger = etcd(&settings);
     ledger.restore_for_a_test(&older);
-    said(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
+    error_message(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
 }
 
 /// The list shows each storage's presence, last contact and watermarks, and includes the retired storages.

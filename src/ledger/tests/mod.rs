@@ -120,7 +120,7 @@ pub(crate) fn rows_by_table(storage: &StorageFile) -> BTreeMap<String, usize> {
         Ok(rows)
     });
     let mut rows = in_file.unwrap();
-    let asked = storage.asked().len();
+    let asked = storage.last_requests().len();
     let tenants = storage.applied().tenants.len() + storage.removals_before_joining().tenants.len();
     rows.insert("(memory)".to_owned(), asked + tenants + storage.baseline().named.len());
     rows

@@ -35,7 +35,7 @@ fn clear(ledger: &EtcdLedger, name: &str, by: &[Uuid]) {
 fn keys_of(ledger: &EtcdLedger, storage: Uuid) -> Vec<String> {
     let id = storage.to_string();
     let keys = ledger.dump_for_a_test().into_iter().filter(|(key, _)| key.contains(&id));
-    keys.map(|(key, _)| ledger.keys.within(key.as_bytes()).unwrap().replace(&id, "ID")).collect()
+    keys.map(|(key, _)| ledger.keys.after_prefix(key.as_bytes()).unwrap().replace(&id, "ID")).collect()
 }
 
 #[test]

@@ -281,7 +281,7 @@ fn the_last_contact_is_what_was_noted_last() {
     ledger.leave(storage);
     let key = ledger.keys.storage(storage);
     let [found] = ledger.read([Range::one(&key)]).unwrap();
-    let row: StorageRow = rows::record(found.one().unwrap()).unwrap();
+    let row: StorageRow = rows::parse_row(found.one().unwrap()).unwrap();
     let ahead = StorageRow { registered_ms: 2 * now_ms(), ..row };
     assert!(ledger.commit(Vec::new(), vec![Op::put(&key, row::to_text(&ahead))]).unwrap());
     let status = ledger.storages().unwrap().remove(0);
