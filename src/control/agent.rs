@@ -39,7 +39,7 @@ use crate::store::{FeedEvent, Store};
 use crate::sync::spawn;
 
 /// The text of the status's `last_error` while the ledger cannot be read.
-const LOOKING: &str = "cannot check the ledger for pending removals";
+const LEDGER_READ_FAILURE: &str = "cannot check the ledger for pending removals";
 
 #[derive(Debug)]
 pub(super) struct Agent {
@@ -51,7 +51,7 @@ pub(super) struct Agent {
     work: Mutex<Work>,
     changed: Condvar,
     /// The error of the last read of the ledger, if it failed, and since when such reads fail.
-    asking: Lasting,
+    ledger_trouble: Lasting,
     /// The scopes whose removal is being accepted. Hiding their keys takes time. Until that is done, no attempt at an
     /// overlapping scope may begin, and no other caller who asks for such a scope may be answered.
     accepting: Mutex<BTreeSet<Scope>>,
@@ -70,28 +70,28 @@ struct Work {
     /// For each scope, the highest generation after which this host reopened it. The global entry covers forgotten tenants.
     opened: Applied,
     /// The requests that are not complete, or whose scope is still closed on this host.
-    open: BTreeMap<Generation, Scope>,
+    unfinished: BTreeMap<Generation, Scope>,
     /// Whether the list above may be outdated, and must be read from the ledger again.
-    uncounted: bool,
+    needs_recount: bool,
     /// The highest generation that the ledger last reported. `None` while the ledger does not answer.
-    heard: Option<Generation>,
+    reported_highest: Option<Generation>,
     /// The highest generation ever seen. A local ledger has no other writer, so this is right even while it cannot be read.
-    newest: Generation,
+    highest_seen: Generation,
     /// Counts the changes of the unfinished requests, so that an answer of the ledger that predates a change is discarded.
-    changes: u64,
+    unfinished_version: u64,
     /// Whether the trash may hold files that no attempt will delete, as after a logical removal or a start.
-    garbage: bool,
-    collecting: bool,
-    collect_after: Option<Pause>,
+    may_have_trash: bool,
+    is_emptying_trash: bool,
+    trash_retry: Option<Pause>,
     /// Which rows of deleted tenants are due to be dropped from the ledger, and whether a thread is dropping some now.
-    to_drop: Option<Dropping>,
+    to_drop: Option<RowsToDrop>,
     is_dropping: bool,
     listeners: Vec<Listener>,
 }
 
 /// Whose rows of deleted tenants are to be dropped from the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Dropping {
+enum RowsToDrop {
     OfThisStore,
     /// Also the fleet's floors (highest requested generations). For that, this host reads the tenant lists of all hosts.
     OfAll,
@@ -144,13 +144,13 @@ impl Work {
     /// When the next retry is due, among those that were not yet due at `looked`. A retry that was due then but could not
     /// start is waiting for another attempt, whose end wakes the agent anyway.
     fn next_due(&self, looked: Instant) -> Option<Instant> {
-        let pauses = self.failed.values().chain(&self.collect_after).map(|p| p.until);
+        let pauses = self.failed.values().chain(&self.trash_retry).map(|p| p.until);
         pauses.filter(|until| *until > looked).min()
     }
 
     /// The unfinished requests that an attempt at `scope` and `generation` covers, whether it succeeds or fails.
     fn settled_by(&self, scope: &Scope, generation: Generation) -> Vec<Generation> {
-        let covered = self.open.range(..=generation).filter(|(_, of)| scope.includes(of));
+        let covered = self.unfinished.range(..=generation).filter(|(_, of)| scope.includes(of));
         covered.map(|(generation, _)| *generation).collect()
     }
 
@@ -159,16 +159,16 @@ impl Work {
     }
 
     fn recount(&mut self, open: BTreeMap<Generation, Scope>) {
-        let before = std::mem::replace(&mut self.open, open);
-        let settled: Vec<_> = before.into_keys().filter(|g| !self.open.contains_key(g)).collect();
-        self.uncounted = false;
-        self.tell(&settled);
+        let before = std::mem::replace(&mut self.unfinished, open);
+        let settled: Vec<_> = before.into_keys().filter(|g| !self.unfinished.contains_key(g)).collect();
+        self.needs_recount = false;
+        self.notify_listeners(&settled);
     }
 
     /// Notes an answer of the ledger. The first answer after an outage makes all failed attempts due at once.
-    fn hear(&mut self, highest: Generation) {
-        self.newest = self.newest.max(highest);
-        if self.heard.replace(highest).is_none() {
+    fn note_answer(&mut self, highest: Generation) {
+        self.highest_seen = self.highest_seen.max(highest);
+        if self.reported_highest.replace(highest).is_none() {
             self.failed.clear();
         }
     }
@@ -179,7 +179,7 @@ impl Work {
         self.opened.tenants.retain(|_, generation| *generation > baseline);
     }
 
-    fn tell(&mut self, generations: &[Generation]) {
+    fn notify_listeners(&mut self, generations: &[Generation]) {
         for generation in generations {
             self.listeners.retain(|listener| listener.0(*generation));
         }
@@ -195,22 +195,22 @@ impl Agent {
         acked: Applied,
     ) -> Result<Arc<Agent>> {
         let highest = ledger.highest().ok();
-        let heard = ledger.poll_every().and(highest);
+        let reported_highest = ledger.poll_every().and(highest);
         // The coordinator may have become unreachable since the store was opened. The agent then asks again later.
         let open = match ledger.unfinished() {
             Err(e) if e.kind() == Kind::Unreachable => None,
             asked => Some(asked?),
         };
-        let uncounted = open.is_none();
+        let needs_recount = open.is_none();
         let open = open.unwrap_or_default();
         let mut work = Work {
             woken: true,
-            garbage: true,
+            may_have_trash: true,
             opened: acked,
-            open,
-            uncounted,
-            heard,
-            newest: highest.unwrap_or(Generation(0)),
+            unfinished: open,
+            needs_recount,
+            reported_highest,
+            highest_seen: highest.unwrap_or(Generation(0)),
             ..Work::default()
         };
         work.forget_opened(store.storage().baseline().generation);
@@ -220,7 +220,7 @@ impl Agent {
             membership,
             work: Mutex::new(work),
             changed: Condvar::new(),
-            asking: Lasting::default(),
+            ledger_trouble: Lasting::default(),
             accepting: Mutex::default(),
             accepted: Condvar::new(),
         });
@@ -229,7 +229,7 @@ impl Agent {
         if agent.ledger.poll_every().is_some() {
             let ledger = Arc::clone(&agent.ledger);
             let agent = Arc::downgrade(&agent);
-            spawn("fencefs-heard", move || watch(&agent, &*ledger))?;
+            spawn("fencefs-heard", move || watch_ledger(&agent, &*ledger))?;
         }
         Ok(agent)
     }
@@ -252,12 +252,12 @@ impl Agent {
     }
 
     /// Starts to track a request that was just submitted. If it has already finished, the next recount drops it.
-    pub(super) fn take_on(&self, request: &Request) {
+    pub(super) fn track_request(&self, request: &Request) {
         {
             let mut work = self.work.lock();
-            work.newest = work.newest.max(request.generation);
+            work.highest_seen = work.highest_seen.max(request.generation);
             if request.generation.0.is_multiple_of(limits::KEPT_DELETED_TENANTS as u64) {
-                work.to_drop = Some(Dropping::OfAll);
+                work.to_drop = Some(RowsToDrop::OfAll);
             }
         }
         let open = self.ledger.unfinished();
@@ -266,11 +266,11 @@ impl Agent {
             log::warn!("cannot recheck request {} in the ledger: {e}", request.generation);
         }
         let mut work = self.work.lock();
-        work.heard = work.heard.map(|heard| heard.max(request.generation));
-        if !is_complete || self.is_held(&work, &request.scope, request.generation) {
-            work.open.insert(request.generation, request.scope.clone());
-            work.changes += 1;
-            work.uncounted = true;
+        work.reported_highest = work.reported_highest.map(|highest| highest.max(request.generation));
+        if !is_complete || self.is_kept_closed(&work, &request.scope, request.generation) {
+            work.unfinished.insert(request.generation, request.scope.clone());
+            work.unfinished_version += 1;
+            work.needs_recount = true;
         }
         work.woken = true;
         self.changed.notify_all();
@@ -278,16 +278,16 @@ impl Agent {
 
     /// Makes the agent reread the unfinished requests, because the ledger may have changed without an attempt: a submission
     /// failed but may be recorded, or another store has acknowledged or was retired.
-    pub(super) fn look_for_changes(&self) {
+    pub(super) fn reread_unfinished(&self) {
         let mut work = self.work.lock();
-        (work.uncounted, work.woken) = (true, true);
+        (work.needs_recount, work.woken) = (true, true);
         self.changed.notify_all();
     }
 
     /// Asks for the dropping of those rows of deleted tenants that concern only this store.
     pub(super) fn drop_deleted_tenants(&self) {
         let mut work = self.work.lock();
-        work.to_drop.get_or_insert(Dropping::OfThisStore);
+        work.to_drop.get_or_insert(RowsToDrop::OfThisStore);
         work.woken = true;
         self.changed.notify_all();
     }
@@ -297,7 +297,7 @@ impl Agent {
         let mut work = self.work.lock();
         let waited = work.failed.len();
         work.failed.retain(|failed, _| scope.is_some_and(|scope| !failed.includes(scope)));
-        work.collect_after = None;
+        work.trash_retry = None;
         work.woken = true;
         self.changed.notify_all();
         waited - work.failed.len()
@@ -308,13 +308,13 @@ impl Agent {
     }
 
     /// The number of unfinished requests. With a tenant, only those whose scope includes that tenant count.
-    pub(super) fn open_count(&self, tenant: Option<&Tenant>) -> usize {
-        let open = &self.work.lock().open;
+    pub(super) fn unfinished_count(&self, tenant: Option<&Tenant>) -> usize {
+        let open = &self.work.lock().unfinished;
         tenant.map_or(open.len(), |tenant| open.values().filter(|of| of.includes_tenant(tenant)).count())
     }
 
-    pub(super) fn open_requests(&self) -> BTreeMap<Generation, Scope> {
-        self.work.lock().open.clone()
+    pub(super) fn unfinished_requests(&self) -> BTreeMap<Generation, Scope> {
+        self.work.lock().unfinished.clone()
     }
 
     /// Whether an attempt is under way that covers the request with this scope and generation.
@@ -323,7 +323,7 @@ impl Agent {
     }
 
     /// The state of the closed scope whose removal covers the request with this scope and generation.
-    pub(super) fn covering(&self, scope: &Scope, generation: Generation) -> Option<ScopeState> {
+    pub(super) fn covering_scope(&self, scope: &Scope, generation: Generation) -> Option<ScopeState> {
         [&Scope::Global, scope]
             .into_iter()
             .filter_map(|s| self.store.removing().scope_state(s))
@@ -333,10 +333,10 @@ impl Agent {
     /// Whether this request's scope is still closed on this host. If so, the request is not finished here, even if every
     /// store has acknowledged it.
     pub(super) fn holds(&self, scope: &Scope, generation: Generation) -> bool {
-        self.is_held(&self.work.lock(), scope, generation)
+        self.is_kept_closed(&self.work.lock(), scope, generation)
     }
 
-    fn is_held(&self, work: &Work, scope: &Scope, generation: Generation) -> bool {
+    fn is_kept_closed(&self, work: &Work, scope: &Scope, generation: Generation) -> bool {
         let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.removing().scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
@@ -346,7 +346,7 @@ impl Agent {
     }
 
     /// Opens the fences of a scope whose removal is acknowledged (step 6).
-    fn open(&self, scope: &Scope, generation: Generation) -> Result<()> {
+    fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.store.removing().open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
@@ -370,10 +370,10 @@ impl Agent {
                     }
                 }
                 // Another host may have completed a request since the last round, whatever has woken this thread.
-                work.uncounted |= self.ledger.poll_every().is_some() && !work.open.is_empty();
+                work.needs_recount |= self.ledger.poll_every().is_some() && !work.unfinished.is_empty();
                 work.woken = false;
                 if work.stop {
-                    while !work.running.is_empty() || work.collecting || work.is_dropping {
+                    while !work.running.is_empty() || work.is_emptying_trash || work.is_dropping {
                         self.changed.wait(&mut work);
                     }
                     work.ended = true;
@@ -382,11 +382,11 @@ impl Agent {
                 }
             }
             looked = Instant::now();
-            let seen = self.look(looked).inspect(|()| self.record_tenants(false));
-            self.asking.note(LOOKING, &seen);
-            self.store.errors().note_work(LOOKING, &seen);
+            let seen = self.poll_ledger(looked).inspect(|()| self.record_tenants(false));
+            self.ledger_trouble.note(LEDGER_READ_FAILURE, &seen);
+            self.store.errors().note_work(LEDGER_READ_FAILURE, &seen);
             if seen.is_err() {
-                self.work.lock().heard = None;
+                self.work.lock().reported_highest = None;
                 let mut work = self.work.lock();
                 let pause = self.ledger.poll_every().unwrap_or_default().max(limits::LEDGER_RETRY);
                 let again = Instant::now() + pause;
@@ -396,7 +396,7 @@ impl Agent {
         }
     }
 
-    fn standing(&self) -> Result<StorageProgress> {
+    fn ledger_progress(&self) -> Result<StorageProgress> {
         let mut standing = match &self.membership {
             Some(membership) => membership.standing()?,
             None => self.ledger.standing(self.store.storage().identity())?,
@@ -408,22 +408,22 @@ impl Agent {
     /// Returns this store's progress in the ledger. Fails if the ledger has lost a request that this store has seen.
     pub(super) fn require_no_loss(&self) -> Result<StorageProgress> {
         let storage = self.store.storage();
-        let standing = self.standing()?;
+        let standing = self.ledger_progress()?;
         storage.require_no_loss(&*self.ledger, &standing)?;
         Ok(standing)
     }
 
     /// Why the ledger cannot be read, and since when.
     pub(super) fn trouble(&self) -> Option<Trouble> {
-        self.asking.now()
+        self.ledger_trouble.now()
     }
 
-    pub(super) fn heard(&self) -> Option<Generation> {
-        self.work.lock().heard
+    pub(super) fn reported_highest(&self) -> Option<Generation> {
+        self.work.lock().reported_highest
     }
 
-    pub(super) fn newest(&self) -> Generation {
-        self.work.lock().newest
+    pub(super) fn highest_seen(&self) -> Generation {
+        self.work.lock().highest_seen
     }
 
     /// Closes the scope of every pending removal, even if its next attempt is not due yet.
@@ -466,14 +466,14 @@ impl Agent {
     }
 
     /// Reads the ledger and accepts the pending removals. Then starts the attempts and the clean-up work that are due.
-    fn look(self: &Arc<Self>, now: Instant) -> Result<()> {
+    fn poll_ledger(self: &Arc<Self>, now: Instant) -> Result<()> {
         let mut standing = self.require_no_loss()?;
         if self
             .store
             .storage()
             .follow(&*self.ledger, &mut standing, || Ok(self.store.records().tenant_names()))?
         {
-            self.work.lock().to_drop.get_or_insert(Dropping::OfThisStore);
+            self.work.lock().to_drop.get_or_insert(RowsToDrop::OfThisStore);
         }
         let pending = standing.pending;
         let accepted: Vec<_> =
@@ -482,11 +482,11 @@ impl Agent {
         {
             // Another host has made a request. Even if this store has nothing to do for it, it may be unfinished.
             let mut work = self.work.lock();
-            work.uncounted |= work.heard != Some(standing.highest);
+            work.needs_recount |= work.reported_highest != Some(standing.highest);
         }
         self.recount()?;
         let mut work = self.work.lock();
-        work.hear(standing.highest);
+        work.note_answer(standing.highest);
         for removal in work.startable(&pending, now).into_iter().filter(|p| accepted.contains(&p)) {
             work.running.insert(removal.scope.clone(), removal.generation);
             let agent = Arc::clone(self);
@@ -498,11 +498,11 @@ impl Agent {
                 return Err(e);
             }
         }
-        if work.garbage && !work.collecting && Pause::is_over(work.collect_after.as_ref(), now) {
-            (work.collecting, work.garbage) = (true, false);
+        if work.may_have_trash && !work.is_emptying_trash && Pause::is_over(work.trash_retry.as_ref(), now) {
+            (work.is_emptying_trash, work.may_have_trash) = (true, false);
             let agent = Arc::clone(self);
-            if let Err(e) = spawn("fencefs-trash", move || agent.collect()) {
-                (work.collecting, work.garbage) = (false, true);
+            if let Err(e) = spawn("fencefs-trash", move || agent.empty_trash()) {
+                (work.is_emptying_trash, work.may_have_trash) = (false, true);
                 return Err(e);
             }
         }
@@ -516,7 +516,7 @@ impl Agent {
     }
 
     /// Drops the rows of deleted tenants. After a failure they stay until the next dropping.
-    fn run_dropping(&self, dropping: Dropping) {
+    fn run_dropping(&self, dropping: RowsToDrop) {
         if let Err(e) = self.drop_rows(dropping) {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
         }
@@ -527,12 +527,12 @@ impl Agent {
         self.changed.notify_all();
     }
 
-    fn drop_rows(&self, dropping: Dropping) -> Result<()> {
+    fn drop_rows(&self, dropping: RowsToDrop) -> Result<()> {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
             return self.store.removing().drop_deleted_tenants(BaselineOwner::ThisStore);
         };
         let goes_on = || !self.store.removing().is_stopping();
-        if dropping == Dropping::OfAll {
+        if dropping == RowsToDrop::OfAll {
             self.record_tenants(false);
             fleet.drop_deleted_tenants(&goes_on)?;
         }
@@ -547,13 +547,13 @@ impl Agent {
     /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
     /// the answer is used only if the list has not changed in that time.
     fn recount(&self) -> Result<()> {
-        let before = Some(self.work.lock()).filter(|work| work.uncounted).map(|work| work.changes);
+        let before = Some(self.work.lock()).filter(|work| work.needs_recount).map(|work| work.unfinished_version);
         let Some(before) = before else { return Ok(()) };
         let mut open = self.ledger.unfinished()?;
         let mut work = self.work.lock();
-        if work.changes == before {
-            let held = work.open.iter().filter(|(g, scope)| self.is_held(&work, scope, **g));
-            open.extend(held.map(|(g, scope)| (*g, scope.clone())));
+        if work.unfinished_version == before {
+            let still_closed = work.unfinished.iter().filter(|(g, scope)| self.is_kept_closed(&work, scope, **g));
+            open.extend(still_closed.map(|(g, scope)| (*g, scope.clone())));
             work.recount(open);
         } else {
             work.woken = true;
@@ -567,7 +567,7 @@ impl Agent {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
             if !is_pending && !is_running && self.store.storage().applied().covers(&scope, state.generation) {
-                let done = self.open(&scope, state.generation);
+                let done = self.open_scope(&scope, state.generation);
                 self.settle(&scope, state.generation, done);
             }
         }
@@ -575,7 +575,7 @@ impl Agent {
 
     fn attempt(&self, removal: &Pending) {
         let done = self.apply(removal);
-        self.work.lock().garbage |= removal.mode == Mode::Logical;
+        self.work.lock().may_have_trash |= removal.mode == Mode::Logical;
         self.settle(&removal.scope, removal.generation, done);
         self.wake();
     }
@@ -596,12 +596,12 @@ impl Agent {
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost. If the removal is no longer pending, the ledger has recorded or dropped it.
-            let pending = self.standing()?.pending;
+            let pending = self.ledger_progress()?.pending;
             if pending.iter().any(|p| p.scope == *scope && p.generation >= *generation) {
                 return Err(e);
             }
         }
-        self.open(scope, *generation)
+        self.open_scope(scope, *generation)
     }
 
     /// Fails if this store has files in the scope that it cannot safely delete. The asked host checked only its own store.
@@ -653,35 +653,35 @@ impl Agent {
         let complete: Vec<_> = settled.iter().copied().filter(|g| done.is_ok() && is_complete(g)).collect();
         let mut work = self.work.lock();
         work.running.remove(scope);
-        work.changes += 1;
-        work.uncounted |= done.is_ok() && complete.len() < settled.len();
+        work.unfinished_version += 1;
+        work.needs_recount |= done.is_ok() && complete.len() < settled.len();
         match done {
             Ok(()) => {
                 work.failed.retain(|failed, _| !scope.includes(failed));
-                work.open.retain(|g, _| !complete.contains(g));
+                work.unfinished.retain(|g, _| !complete.contains(g));
             }
             Err(_) => {
                 let pause = Pause::after(work.failed.get(scope).copied());
                 work.failed.insert(scope.clone(), pause);
             }
         }
-        work.tell(&settled);
+        work.notify_listeners(&settled);
     }
 
-    fn collect(&self) {
+    fn empty_trash(&self) {
         let collected = self.store.removing().collect_trash();
         let mut work = self.work.lock();
-        work.collecting = false;
+        work.is_emptying_trash = false;
         if !self.store.removing().is_stopping() {
             self.store.errors().note_work("cannot empty the trash", &collected);
         }
         match collected {
-            Ok(_) => work.collect_after = None,
+            Ok(_) => work.trash_retry = None,
             Err(_) if self.store.removing().is_stopping() => {}
             Err(e) => {
                 log::warn!("cannot yet delete the files of a logical removal: {e}");
-                work.collect_after = Some(Pause::after(work.collect_after));
-                work.garbage = true;
+                work.trash_retry = Some(Pause::after(work.trash_retry));
+                work.may_have_trash = true;
             }
         }
         work.woken = true;
@@ -697,37 +697,37 @@ impl Agent {
             running,
             failed,
             opened,
-            open,
+            unfinished,
             listeners,
             to_drop,
             is_dropping,
             woken: _,
             stop: _,
             ended: _,
-            uncounted: _,
-            heard: _,
-            newest: _,
-            changes: _,
-            garbage: _,
-            collecting: _,
-            collect_after: _,
+            needs_recount: _,
+            reported_highest: _,
+            highest_seen: _,
+            unfinished_version: _,
+            may_have_trash: _,
+            is_emptying_trash: _,
+            trash_retry: _,
         } = &*self.work.lock();
-        let rows = running.len() + failed.len() + opened.tenants.len() + open.len() + listeners.len();
-        (to_drop.is_none() && !is_dropping && running.is_empty() && open.is_empty()).then_some(rows)
+        let rows = running.len() + failed.len() + opened.tenants.len() + unfinished.len() + listeners.len();
+        (to_drop.is_none() && !is_dropping && running.is_empty() && unfinished.is_empty()).then_some(rows)
     }
 }
 
 /// Wakes the agent whenever the ledger reports a change. The agent also polls, so a missed report only delays it. A stop
 /// does not wait for this thread, which may hang on a silent coordinator.
-fn watch(agent: &Weak<Agent>, ledger: &dyn Ledger) {
+fn watch_ledger(agent: &Weak<Agent>, ledger: &dyn Ledger) {
     let is_over = || agent.upgrade().is_none_or(|agent| agent.work.lock().stop);
-    let heard = || {
+    let wake_agent = || {
         if let Some(agent) = agent.upgrade() {
             agent.wake();
         }
     };
     while !is_over() {
-        if let Err(e) = ledger.watch(&heard) {
+        if let Err(e) = ledger.watch(&wake_agent) {
             log::debug!("cannot watch the ledger for new requests: {e}");
             std::thread::sleep(limits::LEDGER_RETRY);
         }
@@ -769,13 +769,13 @@ mod tests {
     fn a_ledger_that_answers_again_ends_the_pauses() {
         let a = pending("a");
         let long = Pause { failures: 9, until: Instant::now() + limits::LAST_RETRY };
-        let mut work = Work { heard: Some(Generation(1)), ..Work::default() };
+        let mut work = Work { reported_highest: Some(Generation(1)), ..Work::default() };
         work.failed.insert(a.scope.clone(), long);
         let startable = |work: &Work| work.startable(std::slice::from_ref(&a), Instant::now()).len();
-        work.hear(Generation(1));
+        work.note_answer(Generation(1));
         assert_eq!(startable(&work), 0, "it answered before as well");
-        work.heard = None;
-        work.hear(Generation(1));
+        work.reported_highest = None;
+        work.note_answer(Generation(1));
         assert_eq!(startable(&work), 1);
     }
 

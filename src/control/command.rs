@@ -244,10 +244,11 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
 pub(crate) fn ends_in_open_wait(written: &[u8]) -> bool {
     let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
     // A no-break space counts too, so that the write and not the close reports it.
-    let mut words = bare(&last).split_whitespace();
+    let mut words = strip_bom_and_cr(&last).split_whitespace();
     words.next().is_some_and(|first| !first.starts_with('#')) && words.any(|word| word.starts_with("wait="))
 }
 
+/// Counts the newlines in `text`.
 pub(crate) fn newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
 }
@@ -276,23 +277,23 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
     let Some(name) = parts.next() else { return Err(invalid("an empty line is not a command")) };
     let words = Words::new(name, parts)?;
     let command = match name {
-        "help" => words.only(&[]).map(|_| Command::Help),
-        "status" => words.only(&[]).map(|_| Command::Status),
-        "tenants" => words.only(&[]).map(|_| Command::Tenants),
-        "requests" => words.only(&[]).map(|_| Command::Requests),
-        "check" => words.only(&[]).map(|_| Command::Check),
-        "events" => match words.only(&["action"])?.need("action")? {
+        "help" => words.allow_only(&[]).map(|_| Command::Help),
+        "status" => words.allow_only(&[]).map(|_| Command::Status),
+        "tenants" => words.allow_only(&[]).map(|_| Command::Tenants),
+        "requests" => words.allow_only(&[]).map(|_| Command::Requests),
+        "check" => words.allow_only(&[]).map(|_| Command::Check),
+        "events" => match words.allow_only(&["action"])?.required("action")? {
             "end" => return Ok(Line::EndEvents),
             other => {
-                Err(invalid(format!("action={} is invalid: events takes only action=end", shown(other))))
+                Err(invalid(format!("action={} is invalid: events takes only action=end", quoted(other))))
             }
         },
         "quota" => {
-            let words = words.only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
+            let words = words.allow_only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
             if let Some(Ok(DiskAmount::Percent(percent))) = words.get("bytes").map(parse_disk_amount) {
                 let is_of_store =
                     ["tenant", "reserve", "ttl", "evict"].iter().all(|w| words.get(w).is_none());
-                return if is_of_store { Ok(Line::QuotaShare(percent)) } else { Err(share_of_tenant()) };
+                return if is_of_store { Ok(Line::QuotaShare(percent)) } else { Err(tenant_percentage_error()) };
             }
             let value = |name| words.get(name).map(quota_value).transpose();
             let bytes = value("bytes")?;
@@ -302,39 +303,39 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
             let evict = words.get("evict").map(str::parse).transpose()?;
             Ok(Command::Quota { tenant, bytes, reserve, ttl, evict })
         }
-        "evict" => Ok(Command::Evict { to_percent: percent(words.only(&["to"])?.need("to")?)? }),
+        "evict" => Ok(Command::Evict { to_percent: percent(words.allow_only(&["to"])?.required("to")?)? }),
         "prefetch" => {
-            prefetch(words.only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
+            prefetch(words.allow_only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
         }
         "epoch" => {
-            Ok(Command::Epoch { tenant: tenant(words.only(&["tenant"])?.about(own).need("tenant")?)? })
+            Ok(Command::Epoch { tenant: tenant(words.allow_only(&["tenant"])?.with_own_tenant(own).required("tenant")?)? })
         }
         "remove-all" => {
-            return remove_all(&words.only(&["scope", "tenant", "mode", "id", "wait"])?.about(own));
+            return remove_all(&words.allow_only(&["scope", "tenant", "mode", "id", "wait"])?.with_own_tenant(own));
         }
-        "query" => query(&words.only(&["generation", "id"])?),
+        "query" => query(&words.allow_only(&["generation", "id"])?),
         "retry" => {
-            let words = words.only(&["generation"])?;
+            let words = words.allow_only(&["generation"])?;
             Ok(Command::Retry { generation: words.get("generation").map(generation).transpose()? })
         }
-        "poll" => Ok(Command::Poll { storage: words.only(&["storage"])?.need("storage")?.to_owned() }),
+        "poll" => Ok(Command::Poll { storage: words.allow_only(&["storage"])?.required("storage")?.to_owned() }),
         "forget" => {
-            let words = words.only(&["storage", "force"])?;
+            let words = words.allow_only(&["storage", "force"])?;
             let forced = match words.get("force") {
                 None | Some("no") => false,
                 Some("yes") => true,
                 Some(other) => {
-                    return Err(invalid(format!("force={} is neither yes nor no", shown(other))));
+                    return Err(invalid(format!("force={} is neither yes nor no", quoted(other))));
                 }
             };
-            Ok(Command::Forget { storage: words.need("storage")?.to_owned(), forced })
+            Ok(Command::Forget { storage: words.required("storage")?.to_owned(), forced })
         }
-        "ack" => ack(&words.only(&["storage", "generation", "scope", "tenant"])?),
+        "ack" => ack(&words.allow_only(&["storage", "generation", "scope", "tenant"])?),
         other => {
             let known = all_commands().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
             Err(invalid(format!(
                 "unknown command {}: the commands are {known} (all lower case; help shows their arguments)",
-                shown(other)
+                quoted(other)
             )))
         }
     };
@@ -344,17 +345,17 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
 fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
     match words.get("action") {
         None | Some("start") => {}
-        Some("show") => return words.only(&["action"]).map(|_| PrefetchAction::Show),
-        Some("stop") => return words.only(&["action"]).map(|_| PrefetchAction::Stop),
+        Some("show") => return words.allow_only(&["action"]).map(|_| PrefetchAction::Show),
+        Some("stop") => return words.allow_only(&["action"]).map(|_| PrefetchAction::Stop),
         Some(other) => {
-            return Err(invalid(format!("action={} is not start, show or stop", shown(other))));
+            return Err(invalid(format!("action={} is not start, show or stop", quoted(other))));
         }
     }
     let decode = |name: &str| {
         let why = || {
             format!(
                 "path: {} is not percent-encoded (every byte but A-Z a-z 0-9 - . _ ~ as %XX)",
-                shown(name)
+                quoted(name)
             )
         };
         crate::percent::decode(name.as_bytes()).ok_or_else(|| invalid(why()))
@@ -378,7 +379,7 @@ fn remove_all(words: &Words<'_>) -> Result<Line> {
         (Some("physical"), Scope::Tenant(_)) => Mode::Physical,
         (Some("logical"), Scope::Tenant(_)) => Mode::Logical,
         (Some(other), Scope::Tenant(_)) => {
-            return Err(invalid(format!("mode={} is neither physical nor logical", shown(other))));
+            return Err(invalid(format!("mode={} is neither physical nor logical", quoted(other))));
         }
     };
     let id = words.get("id").map(str::to_owned);
@@ -402,8 +403,8 @@ fn query(words: &Words<'_>) -> Result<Command> {
 
 fn ack(words: &Words<'_>) -> Result<Command> {
     Ok(Command::Ack {
-        storage: words.need("storage")?.to_owned(),
-        generation: generation(words.need("generation")?)?,
+        storage: words.required("storage")?.to_owned(),
+        generation: generation(words.required("generation")?)?,
         scope: scope(words, None)?,
     })
 }
@@ -422,7 +423,7 @@ fn scope(words: &Words<'_>, implied: Option<&'static str>) -> Result<Scope> {
         ("global", Some(_)) => Err(invalid("scope=global takes no tenant: give one or the other")),
         ("tenant", Some(name)) => tenant(name).map(Scope::Tenant),
         ("tenant", None) => Err(invalid("scope=tenant: the word tenant is missing")),
-        (other, _) => Err(invalid(format!("scope={} is neither global nor tenant", shown(other)))),
+        (other, _) => Err(invalid(format!("scope={} is neither global nor tenant", quoted(other)))),
     }
 }
 
@@ -431,14 +432,14 @@ fn tenant(name: &str) -> Result<Tenant> {
 }
 
 fn generation(text: &str) -> Result<u64> {
-    number(text).ok_or_else(|| invalid(format!("generation={} is not a whole number", shown(text))))
+    number(text).ok_or_else(|| invalid(format!("generation={} is not a whole number", quoted(text))))
 }
 
 fn percent(text: &str) -> Result<u8> {
     number(text.strip_suffix('%').unwrap_or(text))
         .and_then(|n| u8::try_from(n).ok())
         .filter(|percent| *percent <= 100)
-        .ok_or_else(|| invalid(format!("to={} is not a percentage from 0 to 100", shown(text))))
+        .ok_or_else(|| invalid(format!("to={} is not a percentage from 0 to 100", quoted(text))))
 }
 
 fn quota_value(text: &str) -> Result<QuotaValue> {
@@ -446,12 +447,12 @@ fn quota_value(text: &str) -> Result<QuotaValue> {
         none if none.eq_ignore_ascii_case("none") => Ok(QuotaValue::None),
         size => match parse_disk_amount(size)? {
             DiskAmount::Bytes(bytes) => Ok(QuotaValue::Bytes(bytes)),
-            DiskAmount::Percent(_) => Err(share_of_tenant()),
+            DiskAmount::Percent(_) => Err(tenant_percentage_error()),
         },
     }
 }
 
-fn share_of_tenant() -> Error {
+fn tenant_percentage_error() -> Error {
     invalid("a percentage applies only to the quota of the whole store; give a tenant a size such as 100G")
 }
 
@@ -483,15 +484,15 @@ impl<'a> Words<'a> {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(invalid(format!(
                     "{}: the word {} is not name=value",
-                    shown(command),
-                    shown(part)
+                    quoted(command),
+                    quoted(part)
                 )));
             };
             if words.iter().any(|(known, _)| *known == name) {
-                return Err(invalid(format!("{}: the word {} is repeated", shown(command), shown(name))));
+                return Err(invalid(format!("{}: the word {} is repeated", quoted(command), quoted(name))));
             }
             if value.is_empty() {
-                return Err(invalid(format!("{}: the word {} has no value", shown(command), shown(name))));
+                return Err(invalid(format!("{}: the word {} has no value", quoted(command), quoted(name))));
             }
             words.push((name, value));
         }
@@ -499,16 +500,16 @@ impl<'a> Words<'a> {
     }
 
     /// Fails if there is a word whose name is not in `names`.
-    fn only(self, names: &[&str]) -> Result<Self> {
+    fn allow_only(self, names: &[&str]) -> Result<Self> {
         let Some((name, _)) = self.words.iter().find(|(name, _)| !names.contains(name)) else {
             return Ok(self);
         };
         let known = if names.is_empty() { "it takes none".to_owned() } else { names.join(", ") };
-        Err(invalid(format!("{}: unknown word {} ({known})", self.command, shown(name))))
+        Err(invalid(format!("{}: unknown word {} ({known})", self.command, quoted(name))))
     }
 
     /// Adds a control file's own tenant, unless the words name a tenant or the global scope.
-    fn about(mut self, own: Option<&'a Tenant>) -> Self {
+    fn with_own_tenant(mut self, own: Option<&'a Tenant>) -> Self {
         if self.get("tenant").is_none() && self.get("scope") != Some("global") {
             self.words.extend(own.map(|tenant| ("tenant", tenant.as_str())));
         }
@@ -519,18 +520,18 @@ impl<'a> Words<'a> {
         self.words.iter().find(|(known, _)| *known == name).map(|(_, value)| *value)
     }
 
-    fn need(&self, name: &str) -> Result<&'a str> {
+    fn required(&self, name: &str) -> Result<&'a str> {
         self.get(name).ok_or_else(|| invalid(format!("{}: the word {name} is missing", self.command)))
     }
 }
 
 /// Splits a line at spaces and tabs. Other white space does not separate words.
 fn words_of(line: &str) -> impl Iterator<Item = &str> {
-    bare(line).split([' ', '\t']).filter(|word| !word.is_empty())
+    strip_bom_and_cr(line).split([' ', '\t']).filter(|word| !word.is_empty())
 }
 
 /// Strips a leading byte order mark and a trailing carriage return, which some programs add to a line.
-fn bare(line: &str) -> &str {
+fn strip_bom_and_cr(line: &str) -> &str {
     let line = line.strip_prefix('\u{feff}').unwrap_or(line);
     line.strip_suffix('\r').unwrap_or(line)
 }
@@ -540,14 +541,14 @@ fn check_line(line: &str) -> Result<()> {
         let sentence = format!("a line of {} bytes is longer than {MAX_LINE_BYTES}", line.len());
         return Err(invalid(sentence));
     }
-    match bare(line).chars().find(|c| c.is_control() && *c != '\t') {
+    match strip_bom_and_cr(line).chars().find(|c| c.is_control() && *c != '\t') {
         Some(c) => Err(invalid(format!("a command must not contain control characters such as {c:?}"))),
         None => Ok(()),
     }
 }
 
 /// Quotes a word for an error message, and shortens it if it is long.
-fn shown(word: &str) -> String {
+fn quoted(word: &str) -> String {
     match word.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("{:?}...", &word[..end]),
         None => format!("{word:?}"),

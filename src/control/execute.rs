@@ -11,7 +11,7 @@ use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts, members};
 use super::stand_in::{self, Asked, Subject, Treatment};
-use super::wait::{RemovalWait, described};
+use super::wait::{RemovalWait, query_reply};
 use crate::config::{DiskAmount, TenantEviction};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
@@ -48,13 +48,13 @@ pub fn execute(
             quota(store, asker, tenant.as_ref(), *bytes, (*reserve, *ttl, *evict))
         }
         Command::Check => {
-            of_the_store(asker, "check")?;
+            require_store_admin(asker, "check")?;
             let faults = [store.tree().check(), store.reporter().check_against_disk()?].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
             Ok(members(json!({ "keys": store.quotas().usage(None).1, "faults": faults })))
         }
         Command::Evict { to_percent } => {
-            of_the_store(asker, "evict")?;
+            require_store_admin(asker, "evict")?;
             let evicted = store.evicting().evict_to_percent(*to_percent);
             let (used, keys, quota) = store.quotas().usage(None);
             let reached = u128::from(used) * 100 <= u128::from(quota) * u128::from(*to_percent);
@@ -77,7 +77,7 @@ pub fn execute(
             remove_all(removals, asker, scope, *mode, id.as_deref()).map(|s| report::submitted(&s))
         }
         Command::Query { request } => {
-            described(removals, &visible(removals, asker, request)?, asker.tenant.as_ref())
+            query_reply(removals, &visible_request(removals, asker, request)?, asker.tenant.as_ref())
         }
         Command::Retry { generation } => retry(removals, asker, *generation),
         Command::Requests => {
@@ -86,7 +86,7 @@ pub fn execute(
             Ok(members(json!({ "requests": report::named(removals, &requests)? })))
         }
         Command::Poll { storage } => {
-            let mut pending = removals.poll(storage_id(storage)?)?;
+            let mut pending = removals.poll(parse_storage_id(storage)?)?;
             pending.retain(|p| asker.may_see(&p.scope));
             let pending: Vec<_> = pending.iter().map(report::pending).collect();
             Ok(members(json!({ "storage": storage, "pending": pending })))
@@ -94,12 +94,12 @@ pub fn execute(
         Command::Ack { storage, generation, scope } => {
             asker.must_administer()?;
             permission::may_remove(store, asker, scope)?;
-            removals.ack(storage_id(storage)?, scope, Generation(*generation))?;
+            removals.ack(parse_storage_id(storage)?, scope, Generation(*generation))?;
             removals.request(&RequestName::Generation(Generation(*generation))).map(|r| report::request(&r))
         }
         Command::Forget { storage, forced } => {
-            of_the_store(asker, "forget")?;
-            removals.forget(storage_id(storage)?, *forced)?;
+            require_store_admin(asker, "forget")?;
+            removals.forget(parse_storage_id(storage)?, *forced)?;
             Ok(members(json!({ "storage": storage })))
         }
     }
@@ -116,7 +116,7 @@ pub(crate) fn execute_line(
     let Some(reason) = report::stand_in_reason(store, asker.tenant.is_none()) else {
         return carry_out(removals, facts, asker, line);
     };
-    let treatment = screen(store, asker, line)?;
+    let treatment = admit_in_stand_in(store, asker, line)?;
     let (mut fields, wait) =
         carry_out(removals, facts, asker, line).map_err(|e| e.context("in the stand-in"))?;
     fields.insert("stand_in".into(), reason.into());
@@ -128,7 +128,7 @@ pub(crate) fn execute_line(
 }
 
 /// Fails if the store is a stand-in that cannot carry out a command.
-pub(super) fn screen(store: &Store, asker: &Requester, line: &Line) -> Result<Treatment> {
+pub(super) fn admit_in_stand_in(store: &Store, asker: &Requester, line: &Line) -> Result<Treatment> {
     let names_tenant = matches!(line, Line::Command(Command::Quota { tenant: Some(_), .. }));
     let subject = if names_tenant || asker.tenant.is_some() { Subject::Directory } else { Subject::Other };
     match stand_in::treatment(store.disk(), Asked::Control(line), subject) {
@@ -146,12 +146,12 @@ fn carry_out(
     let fields = match line {
         Line::Command(command) => execute(removals, facts, asker, command)?,
         Line::QuotaShare(percent) => {
-            of_the_store(asker, "a quota in percent")?;
+            require_store_admin(asker, "a quota in percent")?;
             removals.store().tenants().set_quota(DiskAmount::Percent(*percent))?;
             quota(removals.store(), asker, None, None, (None, None, None))?
         }
         Line::EndEvents => {
-            of_the_store(asker, "ending the event feed")?;
+            require_store_admin(asker, "ending the event feed")?;
             removals.store().events().publish_event(FeedEvent::End);
             Map::new()
         }
@@ -176,7 +176,7 @@ pub(super) fn remove_all(
     id: Option<&str>,
 ) -> Result<Submitted> {
     permission::may_remove(removals.store(), asker, scope)?;
-    removals.submit(scope, mode, id).map_err(|e| refused(removals, asker, id, e))
+    removals.submit(scope, mode, id).map_err(|e| refusal_for_caller(removals, asker, id, e))
 }
 
 fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> Result<Map<String, Value>> {
@@ -199,7 +199,7 @@ fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> 
 }
 
 /// Admits only an administrator who uses the root's control file. `what` names the refused action in the error.
-fn of_the_store(asker: &Requester, what: &str) -> Result<()> {
+fn require_store_admin(asker: &Requester, what: &str) -> Result<()> {
     asker.must_administer()?;
     if asker.tenant.is_none() {
         return Ok(());
@@ -216,13 +216,13 @@ pub(super) fn query(removals: &Removals, asker: &Requester, name: &RequestName) 
     Ok(asker.may_see(&request.scope).then_some(request))
 }
 
-fn visible(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
+fn visible_request(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
     query(removals, asker, name)?.ok_or_else(|| Error::new(Kind::NotFound, "this tenant has no such request"))
 }
 
 /// Returns the error for a refused removal. If its id is taken, the error describes the other request only to a caller who
 /// may see that request.
-fn refused(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error) -> Error {
+fn refusal_for_caller(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error) -> Error {
     let Some(id) = id.filter(|_| why.kind() == Kind::Invalid) else { return why };
     let may_be_told = match removals.request(&RequestName::Id(id.to_owned())) {
         Ok(used) => asker.may_see(&used.scope),
@@ -246,12 +246,12 @@ fn retry(removals: &Removals, asker: &Requester, generation: Option<u64>) -> Res
         return Ok(members(json!({ "retried": retried })));
     };
     let name = RequestName::Generation(generation);
-    permission::may_remove(removals.store(), asker, &visible(removals, asker, &name)?.scope)?;
+    permission::may_remove(removals.store(), asker, &visible_request(removals, asker, &name)?.scope)?;
     removals.retry(Some(generation))?;
     removals.request(&name).map(|r| report::request(&r))
 }
 
-fn storage_id(text: &str) -> Result<Uuid> {
+fn parse_storage_id(text: &str) -> Result<Uuid> {
     Uuid::parse_str(text).map_err(|_| {
         let why =
             format!("storage={text} is not a storage ID, which is a UUID like `storage_id` in the status");

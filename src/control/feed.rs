@@ -12,7 +12,7 @@ use crate::store::Eviction;
 use crate::store::counters::Reason;
 
 /// The most unread bytes that are kept for one reader. Beyond that, its oldest events are dropped and counted.
-const MOST_BYTES: usize = 1 << 20;
+const MOST_UNREAD_BYTES: usize = 1 << 20;
 
 fn line(object: &Value) -> Arc<[u8]> {
     printable::lines(&format!("{object}\n")).as_bytes().into()
@@ -58,7 +58,7 @@ impl Backlog {
     pub(crate) fn push(&mut self, line: Arc<[u8]>) {
         self.bytes += line.len();
         self.lines.push_back(line);
-        while self.bytes > MOST_BYTES && self.pop().is_some() {
+        while self.bytes > MOST_UNREAD_BYTES && self.pop().is_some() {
             self.missed += 1;
         }
     }

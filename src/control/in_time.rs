@@ -7,9 +7,9 @@ use crate::config::limits;
 
 /// Counts the queries that are under way.
 #[derive(Debug, Default)]
-pub(super) struct Questions(Arc<AtomicUsize>);
+pub(super) struct TimedQueries(Arc<AtomicUsize>);
 
-impl Questions {
+impl TimedQueries {
     /// Runs `question`. Returns `None` if it does not finish in time, or if too many earlier queries still hang.
     pub(super) fn ask<T: Send + 'static>(&self, question: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         crate::at_once::blocks("a question to the ledger");
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn who_asks_does_not_wait_for_what_hangs() {
-        let questions = Questions::default();
+        let questions = TimedQueries::default();
         assert_eq!(questions.ask(|| 1), Some(1));
         let (go_on, hangs) = mpsc::channel::<()>();
         assert_eq!(questions.ask(move || hangs.recv().is_ok()), None);

@@ -9,7 +9,7 @@ mod header_tests;
 use rustix::ioctl::{Opcode, opcode};
 
 use super::command::{Command, Line};
-use super::execute::{query, remove_all, screen};
+use super::execute::{query, remove_all, admit_in_stand_in};
 use super::ioctl_argument::{VERSION, long_word, word};
 use super::permission::{Requester, Restrictions};
 use super::removals::Removals;
@@ -31,15 +31,15 @@ const RESERVED_AT: usize = 280;
 
 /// The parsed argument of an ioctl, with its original bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Call {
+struct RemovalArgument {
     bytes: [u8; BYTES],
     scope: Scope,
     mode: Mode,
     generation: Generation,
 }
 
-impl Call {
-    fn parse(bytes: &[u8]) -> Result<Call> {
+impl RemovalArgument {
+    fn parse(bytes: &[u8]) -> Result<RemovalArgument> {
         let bytes: [u8; BYTES] = bytes
             .try_into()
             .map_err(|_| invalid(format!("the ioctl's argument must be {BYTES} bytes long")))?;
@@ -64,7 +64,7 @@ impl Call {
             other => return Err(invalid(format!("{other} is not a valid scope"))),
         };
         let generation = Generation(long_word(&bytes, GENERATION_AT));
-        Ok(Call { bytes, scope, mode, generation })
+        Ok(RemovalArgument { bytes, scope, mode, generation })
     }
 
     /// Returns the argument with the generation and the state filled in, to be copied back to the program.
@@ -78,7 +78,7 @@ impl Call {
 #[cfg(any(test, feature = "fuzzing"))]
 /// (fuzzing) Returns whether `bytes` parse. If so, asserts that an answer changes neither the scope nor the tenant.
 pub(crate) fn parses(bytes: &[u8]) -> bool {
-    let Ok(call) = Call::parse(bytes) else { return false };
+    let Ok(call) = RemovalArgument::parse(bytes) else { return false };
     let answer = call.answer(Generation(1), RequestState::Complete);
     assert!(
         answer[..STATE_AT] == bytes[..STATE_AT]
@@ -99,11 +99,11 @@ pub(crate) fn execute(
     command: Opcode,
     argument: &[u8],
 ) -> Result<Vec<u8>> {
-    let call = Call::parse(argument)?;
+    let call = RemovalArgument::parse(argument)?;
     let admit = |command| {
         let line = Line::Command(command);
         restrictions.admit(&line)?;
-        screen(removals.store(), asker, &line)
+        admit_in_stand_in(removals.store(), asker, &line)
     };
     let request = if command == QUERY {
         let name = RequestName::Generation(call.generation);
@@ -143,14 +143,14 @@ mod tests {
     #[test]
     fn an_argument_is_read_and_answered_in_place() {
         let bytes = argument([1, 1, 1, 77], b"a.b", 9, 0);
-        let call = Call::parse(&bytes).unwrap();
+        let call = RemovalArgument::parse(&bytes).unwrap();
         assert_eq!(call.scope, Scope::Tenant(Tenant::new(b"a.b").unwrap()));
         assert_eq!((call.mode, call.generation), (Mode::Logical, Generation(9)));
         assert_eq!(
             call.answer(Generation(12), RequestState::Failed)[..],
             argument([1, 1, 1, 4], b"a.b", 12, 0)[..]
         );
-        let global = Call::parse(&argument([1, 0, 0, 0], b"", 0, 0)).unwrap();
+        let global = RemovalArgument::parse(&argument([1, 0, 0, 0], b"", 0, 0)).unwrap();
         assert_eq!((global.scope.clone(), global.mode), (Scope::Global, Mode::Physical));
         assert_eq!(
             global.answer(Generation(3), RequestState::Complete)[..],
@@ -172,7 +172,7 @@ mod tests {
             ("a name without an end", argument([1, 1, 0, 0], &[b'a'; 256], 0, 0)),
             ("short", argument([1, 0, 0, 0], b"", 0, 0)[1..].to_vec()),
         ] {
-            assert_eq!(Call::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");
+            assert_eq!(RemovalArgument::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");
         }
     }
 }

@@ -18,14 +18,14 @@ use crate::error::{Error, Result};
 /// The status and the body of a reply.
 type Reply<'a> = (&'a str, &'a str);
 
-const NONSENSE: Reply = ("400 Bad Request", "this is not a valid HTTP request\n");
-const OTHER_PAGE: Reply = ("404 Not Found", "the metrics are at /metrics\n");
-const OTHER_METHOD: Reply = ("405 Method Not Allowed", "only GET and HEAD are supported\n");
+const BAD_REQUEST: Reply = ("400 Bad Request", "this is not a valid HTTP request\n");
+const NOT_FOUND: Reply = ("404 Not Found", "the metrics are at /metrics\n");
+const METHOD_NOT_ALLOWED: Reply = ("405 Method Not Allowed", "only GET and HEAD are supported\n");
 const ON_PROBATION: Reply =
     ("503 Service Unavailable", "the daemon has not yet served for the time of --probation\n");
 const TOO_LONG: Reply = ("431 Request Header Fields Too Large", "the request is too long\n");
 
-struct Asked {
+struct MetricsRequest {
     head_only: bool,
     after_probation: bool,
 }
@@ -41,7 +41,7 @@ pub struct Listener {
 #[derive(Debug)]
 pub struct Scrapes {
     address: SocketAddr,
-    over: Arc<AtomicBool>,
+    is_stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -92,21 +92,21 @@ impl Listener {
         is_over: impl Fn() -> bool + Send + 'static,
     ) -> Result<Scrapes> {
         let Listener { listener, address } = self;
-        let text = move |asked: &Asked| (!asked.after_probation || is_over()).then(&text);
-        let over = Arc::new(AtomicBool::new(false));
-        let ending = Arc::clone(&over);
+        let text = move |asked: &MetricsRequest| (!asked.after_probation || is_over()).then(&text);
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let ending = Arc::clone(&is_stopped);
         let thread = std::thread::Builder::new()
             .name("fencefs-metrics".into())
             .spawn(move || accept(&listener, &ending, &text))
             .map_err(|e| Error::os("cannot start the thread fencefs-metrics", e))?;
         log::info!("metrics are at http://{address}/metrics");
-        Ok(Scrapes { address, over, thread: Some(thread) })
+        Ok(Scrapes { address, is_stopped, thread: Some(thread) })
     }
 }
 
 impl Drop for Scrapes {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::SeqCst);
+        self.is_stopped.store(true, Ordering::SeqCst);
         // A connection wakes the thread from accept(2). If connecting fails, the thread ends with the process.
         let woken = TcpStream::connect_timeout(&self.address, limits::SCRAPE_WAIT).is_ok();
         if let Some(thread) = self.thread.take().filter(|_| woken)
@@ -117,10 +117,10 @@ impl Drop for Scrapes {
     }
 }
 
-fn accept(listener: &TcpListener, over: &AtomicBool, text: &impl Fn(&Asked) -> Option<String>) {
+fn accept(listener: &TcpListener, is_stopped: &AtomicBool, text: &impl Fn(&MetricsRequest) -> Option<String>) {
     loop {
         let accepted = listener.accept();
-        if over.load(Ordering::SeqCst) {
+        if is_stopped.load(Ordering::SeqCst) {
             return;
         }
         match accepted {
@@ -138,11 +138,11 @@ fn accept(listener: &TcpListener, over: &AtomicBool, text: &impl Fn(&Asked) -> O
     }
 }
 
-fn answer(mut stream: TcpStream, text: &impl Fn(&Asked) -> Option<String>) -> io::Result<()> {
+fn answer(mut stream: TcpStream, text: &impl Fn(&MetricsRequest) -> Option<String>) -> io::Result<()> {
     let deadline = Instant::now() + limits::SCRAPE_WAIT;
     stream.set_write_timeout(Some(limits::SCRAPE_WAIT))?;
     let mut request = Vec::new();
-    while !is_whole(&request) {
+    while !has_whole_head(&request) {
         if request.len() >= limits::SCRAPE_BYTES {
             return reply(&mut stream, TOO_LONG, false);
         }
@@ -155,7 +155,7 @@ fn answer(mut stream: TcpStream, text: &impl Fn(&Asked) -> Option<String>) -> io
             n => request.extend_from_slice(&part[..n]),
         }
     }
-    match asked(&request) {
+    match parse_request(&request) {
         Ok(asked) => match text(&asked) {
             Some(text) => reply(&mut stream, ("200 OK", &text), asked.head_only),
             None => reply(&mut stream, ON_PROBATION, asked.head_only),
@@ -164,32 +164,32 @@ fn answer(mut stream: TcpStream, text: &impl Fn(&Asked) -> Option<String>) -> io
     }
 }
 
-fn is_whole(request: &[u8]) -> bool {
+fn has_whole_head(request: &[u8]) -> bool {
     request.windows(4).any(|end| end == b"\r\n\r\n") || request.windows(2).any(|end| end == b"\n\n")
 }
 
 /// Judges the first line of a request. Returns what it asks for, or else its refusal.
-fn asked(request: &[u8]) -> Result<Asked, Reply<'static>> {
+fn parse_request(request: &[u8]) -> Result<MetricsRequest, Reply<'static>> {
     let line = request.split(|b| *b == b'\n').next().unwrap_or_default();
-    let Ok(line) = std::str::from_utf8(line) else { return Err(NONSENSE) };
+    let Ok(line) = std::str::from_utf8(line) else { return Err(BAD_REQUEST) };
     let words: Vec<&str> = line.trim_end_matches('\r').split(' ').collect();
-    let [method, target, version] = words[..] else { return Err(NONSENSE) };
+    let [method, target, version] = words[..] else { return Err(BAD_REQUEST) };
     if !version.starts_with("HTTP/1.") {
-        return Err(NONSENSE);
+        return Err(BAD_REQUEST);
     }
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let after_probation = query == "after-probation";
     match method {
-        "GET" | "HEAD" if path == "/metrics" => Ok(Asked { head_only: method == "HEAD", after_probation }),
-        "GET" | "HEAD" => Err(OTHER_PAGE),
-        _ => Err(OTHER_METHOD),
+        "GET" | "HEAD" if path == "/metrics" => Ok(MetricsRequest { head_only: method == "HEAD", after_probation }),
+        "GET" | "HEAD" => Err(NOT_FOUND),
+        _ => Err(METHOD_NOT_ALLOWED),
     }
 }
 
 /// (fuzzing) Parses an HTTP request, and asserts that only a GET or HEAD of `/metrics` is accepted.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn judges(request: &[u8]) {
-    if is_whole(request) && asked(request).is_ok() {
+    if has_whole_head(request) && parse_request(request).is_ok() {
         assert!(request.starts_with(b"GET /metrics") || request.starts_with(b"HEAD /metrics"));
     }
 }

@@ -56,7 +56,7 @@ impl Requester {
     /// The tenant that a command applies to. A tenant's control file implies its own tenant, and refuses any other name.
     pub fn tenant<'a>(&'a self, named: Option<&'a Tenant>) -> Result<Option<&'a Tenant>> {
         match (&self.tenant, named) {
-            (Some(own), Some(named)) if own != named => Err(of_one(own)),
+            (Some(own), Some(named)) if own != named => Err(other_tenant_error(own)),
             (Some(own), _) => Ok(Some(own)),
             (None, named) => Ok(named),
         }
@@ -68,7 +68,7 @@ impl Requester {
     }
 }
 
-fn of_one(own: &Tenant) -> Error {
+fn other_tenant_error(own: &Tenant) -> Error {
     denied(format!("this control file serves only tenant {own} (use the one at the root of the mount)"))
 }
 
@@ -77,7 +77,7 @@ fn of_one(own: &Tenant) -> Error {
 pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()> {
     let Some(tenant) = scope.tenant() else {
         if let Some(own) = &asker.tenant {
-            return Err(of_one(own));
+            return Err(other_tenant_error(own));
         }
         return asker.must_administer();
     };

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use super::agent::Agent;
-use super::in_time::Questions;
+use super::in_time::TimedQueries;
 use super::prefetch::Prefetcher;
 use crate::config::{Coordinator, EtcdSettings, StoreSettings, limits};
 use crate::error::{Error, Kind, Result, invalid};
@@ -36,7 +36,7 @@ pub struct Removals {
     /// The same ledger, if it is that of a fleet.
     pub(super) fleet: Option<Arc<EtcdLedger>>,
     agent: Arc<Agent>,
-    questions: Questions,
+    questions: TimedQueries,
     /// Kept here because a prefetch must stop before the store is closed.
     pub(super) prefetcher: Prefetcher,
     /// The latencies of FUSE requests. The mount records them, and the metrics show them.
@@ -112,19 +112,19 @@ impl Removals {
             Some(fleet) => fleet,
             None => Arc::new(LocalLedger::new(Arc::clone(root.ledger()))),
         };
-        reached(&*ledger, progress, |progress| match &membership {
+        ask_until_reachable(&*ledger, progress, |progress| match &membership {
             Some(membership) => membership.take_part(progress),
             None => root.storage().take_part(&*ledger),
         })
         .map_err(of_fleet)?;
         // The pending scopes must be closed before programs see the mount, so the start waits for this answer.
         let mut standing =
-            reached(&*ledger, progress, |_| ledger.standing(root.storage().identity())).map_err(of_fleet)?;
+            ask_until_reachable(&*ledger, progress, |_| ledger.standing(root.storage().identity())).map_err(of_fleet)?;
         root.storage().require_no_loss(&*ledger, &standing).map_err(of_fleet)?;
         if let Some(fleet) = &fleet {
             root.storage().note_removals_before_joining(fleet.take_removals_before_joining());
         }
-        reached(&*ledger, progress, |_| {
+        ask_until_reachable(&*ledger, progress, |_| {
             root.storage().follow(&*ledger, &mut standing, || root.tenants_on_disk())
         })
         .map_err(of_fleet)?;
@@ -146,7 +146,7 @@ impl Removals {
             ledger,
             fleet,
             agent,
-            questions: Questions::default(),
+            questions: TimedQueries::default(),
             prefetcher: Prefetcher::default(),
             request_times: Arc::default(),
             serving: Default::default(),
@@ -182,7 +182,7 @@ impl Removals {
     /// The highest generation that was requested, or `None` while a fleet's coordinator does not answer. It comes from
     /// memory, because a status must wait neither for a coordinator nor for a disk.
     pub fn highest(&self) -> Option<Generation> {
-        if self.is_shared() { self.agent.heard() } else { Some(self.agent.newest()) }
+        if self.is_shared() { self.agent.reported_highest() } else { Some(self.agent.highest_seen()) }
     }
 
     /// Whether other hosts share the ledger, as in a fleet.
@@ -224,7 +224,7 @@ impl Removals {
 
     /// The number of requests that are not complete. With a tenant, only those whose scope includes that tenant count.
     pub fn pending_count(&self, tenant: Option<&Tenant>) -> usize {
-        self.agent.open_count(tenant)
+        self.agent.unfinished_count(tenant)
     }
 
     /// Requests a removal, without waiting for the deletion. When this returns, the request is durable, none of the scope's
@@ -250,12 +250,12 @@ impl Removals {
         self.agent.require_no_loss()?;
         let submitted = self.ledger.submit(scope, mode, id);
         if submitted.is_err() {
-            self.agent.look_for_changes();
+            self.agent.reread_unfinished();
         }
         let Submitted { request, fresh } = submitted?;
         if fresh {
             self.agent.accept(&[Pending::of(&request)]);
-            self.agent.take_on(&request);
+            self.agent.track_request(&request);
         } else if request.state != RequestState::Complete {
             // The caller who first submitted this id may not have closed the scope yet.
             self.agent.accept_pending()?;
@@ -297,7 +297,7 @@ impl Removals {
             [RequestState::Pending, RequestState::Removing, RequestState::Applied, RequestState::Failed];
         let mut counts = BTreeMap::from(unfinished.map(|state| (state, 0)));
         if self.is_shared() {
-            for (generation, scope) in self.agent.open_requests() {
+            for (generation, scope) in self.agent.unfinished_requests() {
                 *counts.entry(self.state_here(&scope, generation).0).or_default() += 1;
             }
         } else {
@@ -439,7 +439,7 @@ impl Removals {
         }
         let done = self.ledger.ack(storage, scope, generation);
         // The agent must also look after an error, because the ledger may have recorded the change and lost the answer.
-        self.agent.look_for_changes();
+        self.agent.reread_unfinished();
         done
     }
 
@@ -451,7 +451,7 @@ impl Removals {
             )));
         }
         let done = if forced { self.ledger.forget(storage) } else { self.ledger.forget_absent(storage) };
-        self.agent.look_for_changes();
+        self.agent.reread_unfinished();
         done
     }
 
@@ -473,7 +473,7 @@ impl Removals {
     /// This store's progress with a request that is not complete, and why its last attempt failed.
     fn state_here(&self, scope: &Scope, generation: Generation) -> (RequestState, Option<String>) {
         let is_running = self.agent.is_running(scope, generation);
-        let failed = self.agent.covering(scope, generation).and_then(|state| state.failed);
+        let failed = self.agent.covering_scope(scope, generation).and_then(|state| state.failed);
         if !is_running && failed.is_some() {
             // This test comes before the marker's, because an attempt can also fail at the acknowledgement.
             (RequestState::Failed, failed)
@@ -500,7 +500,7 @@ fn accept_requested(store: &Store, ledger: &dyn Ledger) -> Result<()> {
 }
 
 /// Calls `ask` until the coordinator is reachable, because a host may start before the etcd cluster has its quorum.
-fn reached<T>(
+fn ask_until_reachable<T>(
     ledger: &dyn Ledger,
     progress: &mut dyn FnMut(&str, u64),
     mut ask: impl FnMut(&mut dyn FnMut(&str, u64)) -> Result<T>,

@@ -14,25 +14,25 @@ use crate::sync::spawn;
 pub(super) fn report(ledger: &Arc<EtcdLedger>, mountpoint: &Path) {
     let ledger = Arc::downgrade(ledger);
     let mountpoint = mountpoint.to_owned();
-    if let Err(e) = spawn("fencefs-replaced", move || look_twice(&ledger, &mountpoint)) {
+    if let Err(e) = spawn("fencefs-replaced", move || check_twice(&ledger, &mountpoint)) {
         log::warn!("cannot look for earlier stores of this host: {e}");
     }
 }
 
 /// Checks twice, because a store whose daemon has just died counts as present until its lease in etcd ends.
-fn look_twice(ledger: &Weak<EtcdLedger>, mountpoint: &Path) {
+fn check_twice(ledger: &Weak<EtcdLedger>, mountpoint: &Path) {
     let mut reported = BTreeSet::new();
     let Some(first) = ledger.upgrade() else { return };
-    look(&first, mountpoint, &mut reported);
+    log_replaced_stores(&first, mountpoint, &mut reported);
     let pause = first.time_to_count_as_absent();
     drop(first);
     std::thread::sleep(pause);
     if let Some(second) = ledger.upgrade() {
-        look(&second, mountpoint, &mut reported);
+        log_replaced_stores(&second, mountpoint, &mut reported);
     }
 }
 
-fn look(ledger: &EtcdLedger, mountpoint: &Path, reported: &mut BTreeSet<Uuid>) {
+fn log_replaced_stores(ledger: &EtcdLedger, mountpoint: &Path, reported: &mut BTreeSet<Uuid>) {
     // Listing a large fleet is costly.
     if ledger.census().is_none_or(|census| census.absent <= reported.len()) {
         return;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::prometheus::Metrics;
 
 /// The upper bounds of the buckets, in microseconds.
-const BOUNDS: [u64; 12] =
+const BUCKET_BOUNDS_MICROS: [u64; 12] =
     [25, 100, 250, 1000, 2500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000];
 
 /// A kind of FUSE request. The order is that of [`NAMES`].
@@ -40,7 +40,7 @@ const NAMES: [&str; Operation::Other as usize + 1] = [
 #[derive(Debug, Default)]
 struct Histogram {
     /// Not cumulative. The last bucket has no bound.
-    buckets: [AtomicU64; BOUNDS.len() + 1],
+    buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
     nanoseconds: AtomicU64,
 }
 
@@ -68,7 +68,7 @@ impl RequestTimes {
     fn record(&self, operation: Operation, took: Duration) {
         let histogram = &self.0[operation as usize];
         let nanoseconds = took.as_nanos() as u64;
-        let bucket = BOUNDS.iter().take_while(|bound| nanoseconds > *bound * 1000).count();
+        let bucket = BUCKET_BOUNDS_MICROS.iter().take_while(|bound| nanoseconds > *bound * 1000).count();
         histogram.buckets[bucket].fetch_add(1, Ordering::Relaxed);
         histogram.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
     }
@@ -77,7 +77,7 @@ impl RequestTimes {
         let help = "Time from the arrival of a request at the daemon to its answer, by operation.";
         let mut family = metrics.histograms("fencefs_request_duration_seconds", help);
         for (name, histogram) in NAMES.into_iter().zip(&self.0) {
-            let bounds = BOUNDS.into_iter().map(|bound| bound as f64 / 1e6).chain([f64::INFINITY]);
+            let bounds = BUCKET_BOUNDS_MICROS.into_iter().map(|bound| bound as f64 / 1e6).chain([f64::INFINITY]);
             let counts = histogram.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
             let seconds = histogram.nanoseconds.load(Ordering::Relaxed) as f64 / 1e9;
             family.histogram(("operation", name), bounds.zip(counts), seconds);

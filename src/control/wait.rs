@@ -17,7 +17,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// The members of the reply to `query`, and of the one that ends a wait. `viewer` is the tenant whose own
 /// control file has asked.
-pub(super) fn described(
+pub(super) fn query_reply(
     removals: &Removals,
     request: &Request,
     viewer: Option<&Tenant>,
@@ -34,11 +34,11 @@ pub(crate) struct RemovalWait {
     accepted: Request,
     began: Instant,
     limit: Duration,
-    latest: Mutex<Latest>,
+    latest: Mutex<LatestAnswer>,
 }
 
 /// The ledger's latest answer about the request.
-struct Latest {
+struct LatestAnswer {
     request: Request,
     members: Map<String, Value>,
     /// Why the last query of the ledger failed.
@@ -58,7 +58,7 @@ impl RemovalWait {
         members.extend(removals.done_here(&accepted));
         // Even a request that is already complete needs one query, which tells which files it has left in quarantine.
         let request = Request { state: RequestState::Pending, ..accepted.clone() };
-        let latest = Latest { request, members, trouble: None, due: Some(began) };
+        let latest = LatestAnswer { request, members, trouble: None, due: Some(began) };
         RemovalWait { accepted, began, limit, latest: Mutex::new(latest) }
     }
 
@@ -75,11 +75,11 @@ impl RemovalWait {
     /// Asks the ledger about the request. This is the only method that can block.
     pub(crate) fn ask(&self, removals: &Removals) {
         let request = removals.request(&RequestName::Generation(self.accepted.generation));
-        let answer = request.and_then(|request| Ok((described(removals, &request, None)?, request)));
+        let answer = request.and_then(|request| Ok((query_reply(removals, &request, None)?, request)));
         let due = Some(Instant::now() + self.pause());
         let mut latest = self.latest.lock();
         match answer {
-            Ok((members, request)) => *latest = Latest { request, members, trouble: None, due },
+            Ok((members, request)) => *latest = LatestAnswer { request, members, trouble: None, due },
             Err(e) => {
                 latest.trouble = Some(e);
                 latest.due = due;

@@ -207,7 +207,7 @@ fn put_handle(out: &mut Vec<u8>, handle: &[u8]) {
     out.extend_from_slice(handle);
 }
 
-fn handle_of<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
+fn decode_handle<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
     let [length] = array(rest)?;
     take(rest, length.into())
 }
@@ -227,52 +227,52 @@ pub struct Checkpoint<'a> {
     rest: &'a [u8],
 }
 
-fn bad(what: &'static str) -> Error {
+fn corrupt(what: &'static str) -> Error {
     Error::new(Kind::Corrupt, what)
 }
 
 fn take<'a>(rest: &mut &'a [u8], n: usize) -> Result<&'a [u8]> {
-    rest.split_off(..n).ok_or_else(|| bad("it is truncated"))
+    rest.split_off(..n).ok_or_else(|| corrupt("it is truncated"))
 }
 
 fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
-    take(rest, N)?.try_into().map_err(|_| bad("it is truncated"))
+    take(rest, N)?.try_into().map_err(|_| corrupt("it is truncated"))
 }
 
-fn u32_of(rest: &mut &[u8]) -> Result<u32> {
+fn decode_u32(rest: &mut &[u8]) -> Result<u32> {
     array(rest).map(u32::from_le_bytes)
 }
 
-fn u64_of(rest: &mut &[u8]) -> Result<u64> {
+fn decode_u64(rest: &mut &[u8]) -> Result<u64> {
     array(rest).map(u64::from_le_bytes)
 }
 
-fn tenant_of(rest: &mut &[u8]) -> Result<TenantPart> {
+fn decode_tenant(rest: &mut &[u8]) -> Result<TenantPart> {
     let [length] = array(rest)?;
-    let tenant = Tenant::new(take(rest, length.into())?).map_err(|_| bad("it names no valid tenant"))?;
-    let epoch = Epoch(u64_of(rest)?);
-    let shards = u32_of(rest)?;
-    Ok(TenantPart { tenant, epoch, shards, keys: u64_of(rest)?, bytes: u64_of(rest)? })
+    let tenant = Tenant::new(take(rest, length.into())?).map_err(|_| corrupt("it names no valid tenant"))?;
+    let epoch = Epoch(decode_u64(rest)?);
+    let shards = decode_u32(rest)?;
+    Ok(TenantPart { tenant, epoch, shards, keys: decode_u64(rest)?, bytes: decode_u64(rest)? })
 }
 
-fn directory_of(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
-    let [mode, uid, gid] = [u32_of(rest)?, u32_of(rest)?, u32_of(rest)?];
+fn decode_directory(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
+    let [mode, uid, gid] = [decode_u32(rest)?, decode_u32(rest)?, decode_u32(rest)?];
     let mut times = [(0, 0); 3];
     for time in &mut times {
-        *time = (array(rest).map(i64::from_le_bytes)?, u32_of(rest)?);
+        *time = (array(rest).map(i64::from_le_bytes)?, decode_u32(rest)?);
         if time.1 >= 1_000_000_000 {
-            return Err(bad("it has an invalid timestamp"));
+            return Err(corrupt("it has an invalid timestamp"));
         }
     }
     if mode & !0o7777 != 0 {
-        return Err(bad("it has an invalid mode"));
+        return Err(corrupt("it has an invalid mode"));
     }
     Ok(DirectoryPart { recorded, mode, uid, gid, times })
 }
 
 /// The state for decoding entries: the numbers of the directories so far, against which each parent is checked.
 #[derive(Debug, Clone)]
-struct Directories {
+struct EntryContext {
     /// Whether this version of the format has a file handle for each value.
     handles: bool,
     /// The numbers of the directories of pathless keys, one for each tenant. Their entries' names are whole keys.
@@ -280,55 +280,55 @@ struct Directories {
     count: u32,
 }
 
-impl Directories {
-    fn of(tenants: &[TenantPart], handles: bool) -> Directories {
+impl EntryContext {
+    fn new(tenants: &[TenantPart], handles: bool) -> EntryContext {
         let n = tenants.len() as u32;
-        Directories { handles, pathless_dirs: n..n.saturating_mul(2), count: n.saturating_mul(2) }
+        EntryContext { handles, pathless_dirs: n..n.saturating_mul(2), count: n.saturating_mul(2) }
     }
 }
 
-fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<CheckpointEntry<'a>> {
-    let entry @ CheckpointEntry { parent, name, .. } = fields_of(rest, directories)?;
+fn decode_entry<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Result<CheckpointEntry<'a>> {
+    let entry @ CheckpointEntry { parent, name, .. } = decode_fields(rest, directories)?;
     let is_whole_key = directories.pathless_dirs.contains(&parent) && entry.directory.is_none();
     // A search that does not stop early compiles to vector instructions.
     let has_separator = name.iter().fold(false, |found, byte| found | matches!(byte, 0 | b'/'));
     if (has_separator || matches!(name, b"" | b"." | b"..")) && !is_whole_key {
-        return Err(bad("one of its entries has an invalid name"));
+        return Err(corrupt("one of its entries has an invalid name"));
     }
     Ok(entry)
 }
 
 /// Decodes an entry, but does not check its name.
 #[inline]
-fn fields_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<CheckpointEntry<'a>> {
-    let parent = u32_of(rest)?;
+fn decode_fields<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Result<CheckpointEntry<'a>> {
+    let parent = decode_u32(rest)?;
     if parent >= directories.count {
-        return Err(bad("one of its entries has no parent directory"));
+        return Err(corrupt("one of its entries has no parent directory"));
     }
     let [kind, flags] = array(rest)?;
     let kind =
-        RecordKind::from_number(kind).ok_or_else(|| bad("one of its entries is of an unknown kind"))?;
+        RecordKind::from_number(kind).ok_or_else(|| corrupt("one of its entries is of an unknown kind"))?;
     let is_dir = kind == RecordKind::Directory;
     let known_flags = PINNED | if is_dir { RECORDED } else { UNVERIFIED };
     if flags & !known_flags != 0 {
-        return Err(bad("one of its entries has unknown flags"));
+        return Err(corrupt("one of its entries has unknown flags"));
     }
     let length = array(rest).map(u16::from_le_bytes)?;
-    let blocks = u64_of(rest)?;
-    let cookie = u64_of(rest)?;
+    let blocks = decode_u64(rest)?;
+    let cookie = decode_u64(rest)?;
     let (directory, heat, handle) = if is_dir {
-        (Some(directory_of(rest, flags & RECORDED != 0)?), 0, &[][..])
+        (Some(decode_directory(rest, flags & RECORDED != 0)?), 0, &[][..])
     } else {
         let [heat] = array(rest)?;
-        (None, heat, if directories.handles { handle_of(rest)? } else { &[] })
+        (None, heat, if directories.handles { decode_handle(rest)? } else { &[] })
     };
     let name = take(rest, length.into())?;
     if blocks > u64::MAX / 512 / (1 << 20) {
-        return Err(bad("one of its entries has an impossible size"));
+        return Err(corrupt("one of its entries has an impossible size"));
     }
     if is_dir {
         let count = directories.count.checked_add(1);
-        directories.count = count.ok_or_else(|| bad("it has too many directories"))?;
+        directories.count = count.ok_or_else(|| corrupt("it has too many directories"))?;
     }
     let pinned = flags & PINNED != 0;
     Ok(CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat, handle, directory })
@@ -346,26 +346,26 @@ pub(crate) struct Preface {
 }
 
 /// Decodes what precedes the tenants. Also returns the handle of the data directory, and the number of tenants.
-fn preface_of<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
+fn decode_preface<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
     let handles = match take(rest, MAGIC.len())? {
         magic if magic == MAGIC => true,
         magic if magic == WITHOUT_HANDLES => false,
-        _ => return Err(bad("it is of an unknown version")),
+        _ => return Err(corrupt("it is of an unknown version")),
     };
     let head = Head {
         storage_id: Uuid::from_bytes(array(rest)?),
-        superblock: u64_of(rest)?,
-        applied: u64_of(rest)?,
+        superblock: decode_u64(rest)?,
+        applied: decode_u64(rest)?,
         stop: u128::from_le_bytes(array(rest)?),
     };
-    let data = if handles { handle_of(rest)? } else { &[] };
-    let tenants = u32_of(rest)?;
-    let entries = u64_of(rest)?;
+    let data = if handles { decode_handle(rest)? } else { &[] };
+    let tenants = decode_u32(rest)?;
+    let entries = decode_u64(rest)?;
     Ok((Preface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles }, data, tenants))
 }
 
 /// A sliding window over the file, which holds the part that is being decoded.
-struct Window<R> {
+struct FileWindow<R> {
     file: R,
     has_ended: bool,
     bytes: Vec<u8>,
@@ -375,7 +375,7 @@ struct Window<R> {
     sum: Sum,
 }
 
-impl<R: Read> Window<R> {
+impl<R: Read> FileWindow<R> {
     /// Decodes the next item. Returns it and its bytes.
     #[inline]
     fn item<T>(&mut self, decode: impl FnOnce(&mut &[u8]) -> Result<T>) -> Result<(T, &[u8])> {
@@ -403,8 +403,8 @@ impl<R: Read> Window<R> {
 /// Reads a checkpoint in pieces. Nothing of it may be trusted before [`Reader::end`] has succeeded.
 pub(crate) struct Reader<R> {
     pub(crate) preface: Preface,
-    window: Window<R>,
-    directories: Directories,
+    window: FileWindow<R>,
+    directories: EntryContext,
     entries_left: u64,
 }
 
@@ -412,19 +412,19 @@ pub(crate) struct Reader<R> {
 pub(crate) struct Piece {
     bytes: Vec<u8>,
     entries: usize,
-    directories: Directories,
+    directories: EntryContext,
 }
 
 impl<R: Read> Reader<R> {
     /// Reads up to the first entry.
     pub(crate) fn new(file: R) -> Result<Reader<R>> {
-        let mut window = Window { file, has_ended: false, bytes: Vec::new(), at: 0, sum: Sum::default() };
+        let mut window = FileWindow { file, has_ended: false, bytes: Vec::new(), at: 0, sum: Sum::default() };
         let (mut preface, tenants) =
-            window.item(|rest| preface_of(rest).map(|(preface, _, tenants)| (preface, tenants)))?.0;
+            window.item(|rest| decode_preface(rest).map(|(preface, _, tenants)| (preface, tenants)))?.0;
         for _ in 0..tenants {
-            preface.tenants.push(window.item(tenant_of)?.0);
+            preface.tenants.push(window.item(decode_tenant)?.0);
         }
-        let directories = Directories::of(&preface.tenants, preface.handles);
+        let directories = EntryContext::new(&preface.tenants, preface.handles);
         Ok(Reader { entries_left: preface.entries, preface, window, directories })
     }
 
@@ -439,7 +439,7 @@ impl<R: Read> Reader<R> {
         let mut piece = Piece { bytes: Vec::new(), entries, directories: self.directories.clone() };
         for _ in 0..entries {
             let skim = |rest: &mut &[u8]| {
-                fields_of(rest, &mut self.directories).map(|entry| (entry.parent, entry.directory.is_some()))
+                decode_fields(rest, &mut self.directories).map(|entry| (entry.parent, entry.directory.is_some()))
             };
             let ((parent, is_dir), bytes) = self.window.item(skim)?;
             piece.bytes.extend_from_slice(bytes);
@@ -452,7 +452,7 @@ impl<R: Read> Reader<R> {
     /// Checks that the right checksum follows the last entry, and nothing else.
     pub(crate) fn end(mut self) -> Result<()> {
         self.window.slide()?;
-        if self.window.bytes == self.window.sum.end() { Ok(()) } else { Err(bad("its checksum is wrong")) }
+        if self.window.bytes == self.window.sum.end() { Ok(()) } else { Err(corrupt("its checksum is wrong")) }
     }
 }
 
@@ -463,7 +463,7 @@ impl Piece {
         let mut directories = self.directories.clone();
         (0..self.entries).map(move |_| {
             let is_unverified = rest.get(FLAGS_AT).is_some_and(|flags| flags & UNVERIFIED != 0);
-            Ok((entry_of(&mut rest, &mut directories)?, is_unverified))
+            Ok((decode_entry(&mut rest, &mut directories)?, is_unverified))
         })
     }
 }
@@ -471,27 +471,27 @@ impl Piece {
 impl<'a> Checkpoint<'a> {
     /// Decodes and validates a whole file. Anything that [`Writer::seal`] could not have made is [`Kind::Corrupt`].
     pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
-        let body = bytes.len().checked_sub(SUM_BYTES).ok_or_else(|| bad("it is truncated"))?;
+        let body = bytes.len().checked_sub(SUM_BYTES).ok_or_else(|| corrupt("it is truncated"))?;
         let (body, mut sum) = bytes.split_at(body);
-        if u64_of(&mut sum)? != xxh3_64(body) {
-            return Err(bad("its checksum is wrong"));
+        if decode_u64(&mut sum)? != xxh3_64(body) {
+            return Err(corrupt("its checksum is wrong"));
         }
         let mut rest = body;
-        let (Preface { head, entries, handles, .. }, data, tenants) = preface_of(&mut rest)?;
-        let tenants: Vec<_> = (0..tenants).map(|_| tenant_of(&mut rest)).collect::<Result<_>>()?;
+        let (Preface { head, entries, handles, .. }, data, tenants) = decode_preface(&mut rest)?;
+        let tenants: Vec<_> = (0..tenants).map(|_| decode_tenant(&mut rest)).collect::<Result<_>>()?;
         let found = Checkpoint { head, data, tenants, entries, handles, rest };
-        let mut directories = Directories::of(&found.tenants, handles);
+        let mut directories = EntryContext::new(&found.tenants, handles);
         for _ in 0..entries {
-            entry_of(&mut rest, &mut directories)?;
+            decode_entry(&mut rest, &mut directories)?;
         }
-        if rest.is_empty() { Ok(found) } else { Err(bad("it has bytes left over")) }
+        if rest.is_empty() { Ok(found) } else { Err(corrupt("it has bytes left over")) }
     }
 
     /// The entries, in their order.
     pub fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'a>>> + use<'a> {
         let mut rest = self.rest;
-        let mut directories = Directories::of(&self.tenants, self.handles);
-        (0..self.entries).map(move |_| entry_of(&mut rest, &mut directories))
+        let mut directories = EntryContext::new(&self.tenants, self.handles);
+        (0..self.entries).map(move |_| decode_entry(&mut rest, &mut directories))
     }
 }
 

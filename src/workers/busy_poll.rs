@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// How long the loop spins, which is enough for a client to wake and send its next request.
-const WINDOW: Duration = Duration::from_micros(50);
-/// A failed spin adds `MISS` to the debt, and a successful one takes off `HIT`. So three in four must find a request.
-const MISS: u32 = 32;
-const HIT: u32 = 12;
+const SPIN_TIME: Duration = Duration::from_micros(50);
+/// A spin that finds no request adds to the debt, and one that finds one takes off. About three in four must succeed.
+const MISS_DEBT: u32 = 32;
+const HIT_CREDIT: u32 = 12;
 /// At this debt, spins are skipped, and each skipped spin takes one off. So a slow client, or one that waits for the loop's
-/// own processor, costs only one spin in [`MISS`] requests.
+/// own processor, costs only one spin in [`MISS_DEBT`] requests.
 const MOST_DEBT: u32 = 128;
 
 #[derive(Default)]
@@ -38,13 +38,13 @@ impl BusyPoll {
             // A request that was already queued does not show whether spinning pays, so the debt stays.
             return;
         }
-        let end = Instant::now() + WINDOW;
+        let end = Instant::now() + SPIN_TIME;
         while !has_come() {
             if Instant::now() >= end {
-                return self.debt.store(debt + MISS, Ordering::Relaxed);
+                return self.debt.store(debt + MISS_DEBT, Ordering::Relaxed);
             }
         }
-        self.debt.store(debt.saturating_sub(HIT), Ordering::Relaxed);
+        self.debt.store(debt.saturating_sub(HIT_CREDIT), Ordering::Relaxed);
     }
 }
 

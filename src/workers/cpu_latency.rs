@@ -28,9 +28,9 @@ use std::time::{Duration, Instant};
 use super::timer::Timer;
 use crate::os;
 
-/// Processors are kept awake once this many requests come within [`QUICK`].
-const BURST: u64 = 16;
-const QUICK: Duration = Duration::from_millis(20);
+/// Processors are kept awake once this many requests come within [`BURST_WINDOW`].
+const BURST_REQUESTS: u64 = 16;
+const BURST_WINDOW: Duration = Duration::from_millis(20);
 
 /// Which processors stay awake between requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -59,51 +59,51 @@ impl KeepAwake {
 }
 
 /// Counts requests, and keeps processors awake while they come quickly.
-pub(super) struct Awake {
-    born: Instant,
-    /// When the last group of [`BURST`] requests was complete, in microseconds since this value was created.
+pub(super) struct WakeKeeper {
+    created_at: Instant,
+    /// When the last group of [`BURST_REQUESTS`] requests was complete, in microseconds since this value was created.
     burst_ended: AtomicU64,
     served: AtomicU64,
     /// True if keeping the processors awake is allowed, and is not in force now.
     may_begin: AtomicBool,
 }
 
-impl Awake {
-    pub(super) fn new(wanted: bool) -> Awake {
+impl WakeKeeper {
+    pub(super) fn new(wanted: bool) -> WakeKeeper {
         let (burst_ended, served) = Default::default();
-        Awake { born: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
+        WakeKeeper { created_at: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
     }
 
-    /// Counts a request. Returns whether the caller must now call [`Awake::keep`].
+    /// Counts a request. Returns whether the caller must now call [`WakeKeeper::keep`].
     pub(super) fn count(&self) -> bool {
         let served = self.served.fetch_add(1, Ordering::Relaxed) + 1;
-        served.is_multiple_of(BURST)
+        served.is_multiple_of(BURST_REQUESTS)
             && self.may_begin.load(Ordering::Relaxed)
-            && self.is_quick(self.born.elapsed())
+            && self.is_quick(self.created_at.elapsed())
             && self.may_begin.swap(false, Ordering::Relaxed)
     }
 
     /// Keeps processors awake until requests slow down. If the kernel refuses, this is never tried again.
     pub(super) fn keep(self: &Arc<Self>, timer: &Timer) {
         let awake = Arc::clone(self);
-        let mut hold = None;
+        let mut kept_open = None;
         let mut before = 0;
         timer.repeat(move || {
             let served = awake.served.load(Ordering::Relaxed);
-            if hold.is_none() {
-                let held = os::process::keep_processors_awake();
-                hold = Some(
-                    held.inspect_err(|e| {
+            if kept_open.is_none() {
+                let latency_file = os::process::keep_processors_awake();
+                kept_open = Some(
+                    latency_file.inspect_err(|e| {
                         log::info!("cannot keep processors out of deep sleep, so requests may be slower: {e}")
                     })
                     .ok()?,
                 );
-            } else if served - before < BURST {
+            } else if served - before < BURST_REQUESTS {
                 awake.may_begin.store(true, Ordering::Relaxed);
                 return None;
             }
             before = served;
-            Some(QUICK)
+            Some(BURST_WINDOW)
         });
     }
 
@@ -111,11 +111,11 @@ impl Awake {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// Notes that a group of [`BURST`] requests is complete at `now`, and returns whether it took less than [`QUICK`].
+    /// Notes that a group of requests is complete at `now`, and returns whether it took less than [`BURST_WINDOW`].
     fn is_quick(&self, now: Duration) -> bool {
         let now = now.as_micros() as u64;
         let before = self.burst_ended.swap(now, Ordering::Relaxed);
-        now.saturating_sub(before) < QUICK.as_micros() as u64
+        now.saturating_sub(before) < BURST_WINDOW.as_micros() as u64
     }
 }
 
@@ -125,17 +125,17 @@ mod tests {
 
     #[test]
     fn quick_requests_are_told_of_and_slow_ones_are_not() {
-        let awake = Awake { born: Instant::now() - Duration::from_secs(60), ..Awake::new(true) };
-        assert!(!(0..BURST).any(|_| awake.count()), "they came within a minute");
+        let awake = WakeKeeper { created_at: Instant::now() - Duration::from_secs(60), ..WakeKeeper::new(true) };
+        assert!(!(0..BURST_REQUESTS).any(|_| awake.count()), "they came within a minute");
         awake.burst_ended.store(u64::MAX, Ordering::Relaxed);
-        assert!(!(1..BURST).any(|_| awake.count()), "there are too few");
+        assert!(!(1..BURST_REQUESTS).any(|_| awake.count()), "there are too few");
         assert!(awake.count());
-        assert!(!(0..BURST).any(|_| awake.count()), "it is known");
+        assert!(!(0..BURST_REQUESTS).any(|_| awake.count()), "it is known");
     }
 
     #[test]
     fn a_burst_is_quick_or_slow() {
-        let awake = Awake::new(false);
+        let awake = WakeKeeper::new(false);
         let at = Duration::from_millis;
         let quick: Vec<bool> = [100, 119, 140, 159].map(|ms| awake.is_quick(at(ms))).into();
         assert_eq!(quick, [false, true, false, true]);

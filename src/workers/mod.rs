@@ -108,7 +108,7 @@ use crate::error::Result;
 use crate::os::{Pace, process};
 use budget::Budget;
 use busy_poll::{BusyPoll, has_unread_request};
-use cpu_latency::Awake;
+use cpu_latency::WakeKeeper;
 pub(crate) use cpu_latency::KeepAwake;
 use parked::Parked;
 use pool::{Pool, Work};
@@ -133,7 +133,7 @@ pub(crate) struct Workers {
     pace: Arc<Pace>,
     /// Its reference count, less one, is the number of slow changes under way.
     slow_changes: Arc<()>,
-    awake: Arc<Awake>,
+    awake: Arc<WakeKeeper>,
     keep_awake: KeepAwake,
     busy_poll: BusyPoll,
     standby: Arc<Standby>,
@@ -156,7 +156,7 @@ impl Workers {
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
             pace: Arc::new(Pace::new(BRIEF_CHANGE)),
             slow_changes: Arc::default(),
-            awake: Arc::new(Awake::new(keep_awake && process::is_small_machine())),
+            awake: Arc::new(WakeKeeper::new(keep_awake && process::is_small_machine())),
             keep_awake: KeepAwake::choose(keep_awake, least_loops),
             busy_poll: BusyPoll::default(),
             standby: Arc::new(Standby::new(least_loops)),

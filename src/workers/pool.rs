@@ -38,24 +38,24 @@ pub(crate) struct Pool {
     /// Whether one thread stays even while the pool is idle.
     has_resident: bool,
     linger: Duration,
-    shared: Arc<Shared>,
+    shared: Arc<SharedPool>,
 }
 
 tables!(Pool { shared });
 
-struct Shared {
-    state: Mutex<State>,
+struct SharedPool {
+    state: Mutex<PoolState>,
     done: Condvar,
 }
 
-tables!(Shared { state });
+tables!(SharedPool { state });
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// The jobs that their tenant's share has admitted, and that wait for a thread.
-    waiting: VecDeque<Given>,
+    waiting: VecDeque<QueuedJob>,
     /// The tenants' shares of the running jobs, for each kind of [`Work`].
-    shares: Vec<Shares<Given>>,
+    shares: Vec<Shares<QueuedJob>>,
     arrivals: u64,
     /// For each unfinished job's number, the count of its unfinished parts: itself, and the jobs that it submitted.
     unfinished: BTreeMap<u64, usize>,
@@ -65,9 +65,9 @@ struct State {
     ended: bool,
 }
 
-tables!(State { waiting, shares, unfinished, idle });
+tables!(PoolState { waiting, shares, unfinished, idle });
 
-struct Given {
+struct QueuedJob {
     number: u64,
     work: Work,
     tenant: Option<u32>,
@@ -76,7 +76,7 @@ struct Given {
 
 thread_local! {
     /// The pool and the number of the job that this thread is running.
-    static AT: Cell<Option<(*const Shared, u64)>> = const { Cell::new(None) };
+    static CURRENT_JOB: Cell<Option<(*const SharedPool, u64)>> = const { Cell::new(None) };
 }
 
 impl Pool {
@@ -92,8 +92,8 @@ impl Pool {
     /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
     pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
         let state =
-            State { shares: [most; Work::Change as usize + 1].map(Shares::new).into(), ..State::default() };
-        let shared = Shared { state: Mutex::new(state), done: Condvar::new() };
+            PoolState { shares: [most; Work::Change as usize + 1].map(Shares::new).into(), ..PoolState::default() };
+        let shared = SharedPool { state: Mutex::new(state), done: Condvar::new() };
         Pool { name: name.to_owned(), has_resident: false, linger: LINGER, shared: Arc::new(shared) }
     }
 
@@ -117,13 +117,13 @@ impl Pool {
     pub(crate) fn run_for(&self, tenant: Option<u32>, work: Work, job: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
         // A job that a job of this pool submits gets the same number, so that `settle` waits for both.
-        let above = AT.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
+        let above = CURRENT_JOB.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
         let number = above.unwrap_or_else(|| {
             state.arrivals += 1;
             state.arrivals
         });
         *state.unfinished.entry(number).or_default() += 1;
-        let given = Given { number, work, tenant, job: Box::new(job) };
+        let given = QueuedJob { number, work, tenant, job: Box::new(job) };
         let Some(given) = state.shares[work as usize].enter(tenant, given) else { return };
         state.waiting.push_back(given);
         let places = state.shares.iter().map(Shares::taken).sum();
@@ -158,7 +158,7 @@ impl Pool {
         let mut state = self.shared.state.lock();
         let last = state.arrivals;
         let is_unsettled =
-            |state: &mut State| state.unfinished.first_key_value().is_some_and(|(first, _)| *first <= last);
+            |state: &mut PoolState| state.unfinished.first_key_value().is_some_and(|(first, _)| *first <= last);
         if self.shared.done.wait_while_for(&mut state, is_unsettled, wait).timed_out() {
             log::warn!("gave up after {wait:?} on requests that are still running");
         }
@@ -175,17 +175,17 @@ impl Drop for Pool {
     }
 }
 
-impl Shared {
+impl SharedPool {
     /// Runs jobs until none has come for `linger`.
     fn work(&self, linger: Duration) {
         let given = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
-            if let Some(Given { number, work, tenant, job }) = state.waiting.pop_front() {
+            if let Some(QueuedJob { number, work, tenant, job }) = state.waiting.pop_front() {
                 drop(state);
-                let outer = AT.replace(Some((self, number)));
+                let outer = CURRENT_JOB.replace(Some((self, number)));
                 job();
-                AT.set(outer);
+                CURRENT_JOB.set(outer);
                 state = self.state.lock();
                 let next = state.shares[work as usize].leave(tenant);
                 state.waiting.extend(next);

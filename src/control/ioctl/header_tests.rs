@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use super::{Call, QUERY, REMOVE_ALL};
+use super::{RemovalArgument, QUERY, REMOVE_ALL};
 use crate::control::find_ioctl::{FIND, FindBatch};
 use crate::control::link_ioctl::{LINK, Link, LinkBatch};
 use crate::control::load_ioctls::{self, BORROW, CONNECT, LOOK_UP};
@@ -57,15 +57,15 @@ fn the_numbers_are_the_daemons() {
 #[test]
 fn a_removal_has_the_daemons_layout() {
     let asked = r#".scope = FENCEFS_SCOPE_TENANT, .tenant = "ab""#;
-    let call = Call::parse(&structure("remove_all", &format!("{asked}, .generation = 7"))).unwrap();
+    let call = RemovalArgument::parse(&structure("remove_all", &format!("{asked}, .generation = 7"))).unwrap();
     assert_eq!(call.scope, Scope::Tenant(Tenant::new(b"ab").unwrap()));
     assert_eq!(call.generation, Generation(7));
     let answer = structure("remove_all", &format!("{asked}, .generation = 9, .state = FENCEFS_STATE_FAILED"));
     assert_eq!(call.answer(Generation(9), RequestState::Failed)[..], answer);
     let logical = structure("remove_all", &format!("{asked}, .flags = FENCEFS_REMOVE_LOGICAL"));
-    assert_eq!(Call::parse(&logical).unwrap().mode, Mode::Logical);
+    assert_eq!(RemovalArgument::parse(&logical).unwrap().mode, Mode::Logical);
     let global = structure("remove_all", ".scope = FENCEFS_SCOPE_GLOBAL");
-    assert_eq!(Call::parse(&global).unwrap().scope, Scope::Global);
+    assert_eq!(RemovalArgument::parse(&global).unwrap().scope, Scope::Global);
 }
 
 #[test]

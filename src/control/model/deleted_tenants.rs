@@ -70,11 +70,11 @@ struct Host {
     ack: u8,
     has_published: bool,
     /// (only for the invariants) The highest epoch that this host has shown to programs.
-    shown: u8,
+    highest_shown_epoch: u8,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-struct State {
+struct DroppingState {
     hosts: [Host; HOSTS],
     snapshot: Option<Disk>,
     has_returned: bool,
@@ -94,7 +94,7 @@ struct State {
     has_moved_epoch: bool,
 }
 
-impl State {
+impl DroppingState {
     /// The baseline that the ledger has for the tenant's name. It is 0 while the tenant has a floor.
     fn baseline_of_name(&self) -> u8 {
         self.floor.map(|_| 0).or(self.own_baseline).unwrap_or(self.baseline)
@@ -143,7 +143,7 @@ impl Dropping {
         self.has_older_host && host + 1 == self.hosts
     }
 
-    fn poll(&self, s: &mut State, n: usize) {
+    fn poll(&self, s: &mut DroppingState, n: usize) {
         let of_name = s.baseline_of_name();
         let host = &mut s.hosts[n];
         let disk = &mut host.disk;
@@ -162,14 +162,14 @@ impl Dropping {
         host.has_published = disk.directory.is_some();
     }
 
-    fn raise_baseline(&self, s: &mut State, floor: u8) {
+    fn raise_baseline(&self, s: &mut DroppingState, floor: u8) {
         if !self.is(Mistake::NoBaseline) {
             s.baseline = s.baseline.max(floor);
         }
         s.round = None;
     }
 
-    fn step_of_fleet(&self, s: &mut State, action: Action) -> Option<()> {
+    fn step_of_fleet(&self, s: &mut DroppingState, action: Action) -> Option<()> {
         let hosts = &s.hosts[..self.hosts];
         let is_named = s.floor.is_some() || s.own_baseline.is_some();
         match action {
@@ -215,7 +215,7 @@ impl Dropping {
                     disk.asked = 0;
                 }
                 s.has_returned = true;
-                s.hosts[0] = Host { disk, ack: s.hosts[0].ack.min(disk.marker), shown: 0, ..s.hosts[0] };
+                s.hosts[0] = Host { disk, ack: s.hosts[0].ack.min(disk.marker), highest_shown_epoch: 0, ..s.hosts[0] };
                 self.poll(s, 0);
             }
             _ => return None,
@@ -223,7 +223,7 @@ impl Dropping {
         Some(())
     }
 
-    fn step_of_host(&self, s: &mut State, n: usize, action: Action) -> Option<()> {
+    fn step_of_host(&self, s: &mut DroppingState, n: usize, action: Action) -> Option<()> {
         let host = &mut s.hosts[n];
         let disk = &mut host.disk;
         let exists = disk.directory.is_some();
@@ -259,7 +259,7 @@ impl Dropping {
         Some(())
     }
 
-    fn is_up_to_date(&self, s: &State, n: usize) -> bool {
+    fn is_up_to_date(&self, s: &DroppingState, n: usize) -> bool {
         let mut polled = s.clone();
         self.poll(&mut polled, n);
         polled == *s && !s.hosts[n].disk.is_fenced()
@@ -267,14 +267,14 @@ impl Dropping {
 }
 
 impl Model for Dropping {
-    type State = State;
+    type State = DroppingState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
-        vec![State::default()]
+    fn init_states(&self) -> Vec<DroppingState> {
+        vec![DroppingState::default()]
     }
 
-    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
+    fn actions(&self, _: &DroppingState, actions: &mut Vec<Action>) {
         use Action::*;
         actions.extend([Submit, SubmitOther, Settle, ReadLists, NameTenant, UnnameTenant]);
         actions.extend([DropFloor, DropOtherFloor, Snapshot, ReturnToSnapshot]);
@@ -284,7 +284,7 @@ impl Model for Dropping {
         }
     }
 
-    fn next_state(&self, before: &State, action: Action) -> Option<State> {
+    fn next_state(&self, before: &DroppingState, action: Action) -> Option<DroppingState> {
         use Action::*;
         let mut s = before.clone();
         match action {
@@ -294,7 +294,7 @@ impl Model for Dropping {
             _ => self.step_of_fleet(&mut s, action)?,
         }
         for host in &mut s.hosts {
-            host.shown = host.shown.max(host.disk.epoch());
+            host.highest_shown_epoch = host.highest_shown_epoch.max(host.disk.epoch());
         }
         (s != *before).then_some(s)
     }
@@ -302,7 +302,7 @@ impl Model for Dropping {
     fn properties(&self) -> Vec<Property<Self>> {
         type P = Property<Dropping>;
         let mut properties = vec![
-            P::always(NEVER_FALLS, |_, s| s.hosts.iter().all(|host| host.disk.epoch() == host.shown)),
+            P::always(NEVER_FALLS, |_, s| s.hosts.iter().all(|host| host.disk.epoch() == host.highest_shown_epoch)),
             P::always(LEFT_NOTHING, |_, s| {
                 let open = s.hosts.iter().filter(|host| !host.disk.is_fenced());
                 open.filter_map(|host| host.disk.value).all(|written| written >= s.complete)

@@ -34,7 +34,7 @@ struct Host {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct State {
+struct HostsState {
     floor: u8,
     hosts: [Host; HOSTS],
 }
@@ -62,17 +62,17 @@ impl Fleet {
     }
 }
 
-impl State {
+impl HostsState {
     fn acknowledgers(&self) -> impl Iterator<Item = &Host> {
         self.hosts.iter().filter(|host| host.first.is_some_and(|first| host.acked > first))
     }
 }
 
 impl Model for Fleet {
-    type State = State;
+    type State = HostsState;
     type Action = (usize, Action);
 
-    fn init_states(&self) -> Vec<State> {
+    fn init_states(&self) -> Vec<HostsState> {
         let host = |n, obstructed, quarantining| Host {
             first: (n + 1 < HOSTS).then_some(0),
             has_obstacle: n == obstructed,
@@ -80,18 +80,18 @@ impl Model for Fleet {
             ..Host::default()
         };
         let state =
-            |case| State { floor: 0, hosts: std::array::from_fn(|n| host(n, case / HOSTS, case % HOSTS)) };
+            |case| HostsState { floor: 0, hosts: std::array::from_fn(|n| host(n, case / HOSTS, case % HOSTS)) };
         (0..HOSTS * HOSTS).map(state).collect()
     }
 
-    fn actions(&self, _: &State, actions: &mut Vec<Self::Action>) {
+    fn actions(&self, _: &HostsState, actions: &mut Vec<Self::Action>) {
         use Action::*;
         actions.extend(
             (0..HOSTS).flat_map(|n| [Join, Submit, Attempt, Cure, NoteLeftovers, Ack].map(|it| (n, it))),
         );
     }
 
-    fn next_state(&self, before: &State, (n, action): Self::Action) -> Option<State> {
+    fn next_state(&self, before: &HostsState, (n, action): Self::Action) -> Option<HostsState> {
         let mut s = before.clone();
         let host = &mut s.hosts[n];
         let is_noted = host.are_leftovers_noted == host.has_quarantined;

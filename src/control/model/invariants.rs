@@ -27,16 +27,16 @@ impl Protocol {
         let mut properties = vec![
             P::always(BOUNDARY, Protocol::answers_are_boundaries),
             P::always(LEFT_NOTHING, |p, s| {
-                s.ledger.requests.iter().all(|r| !acknowledged(s, r) || !p.left(s, r) && !p.left_doomed(s, r))
+                s.ledger.requests.iter().all(|r| !acknowledged(s, r) || !p.has_older_value(s, r) && !p.has_doomed_value(s, r))
             }),
-            P::always(NO_OTHER_VALUE, |_, s| !s.seen.wronged),
+            P::always(NO_OTHER_VALUE, |_, s| !s.history.has_lost_value),
             P::always(NOTHING_STALE, Protocol::nothing_stale),
             P::always(MARKER_FIRST, |_, s| {
                 Scope::ALL.iter().all(|&scope| s.marker.covers(scope, s.ledger.watermarks[0].of(scope)))
             }),
             P::always(EMPTY_FIRST, |p, s| {
                 let marked = |r: &&Request| s.marker.covers(r.scope, r.generation);
-                s.ledger.requests.iter().filter(marked).all(|r| !p.left(s, r))
+                s.ledger.requests.iter().filter(marked).all(|r| !p.has_older_value(s, r))
             }),
             P::always(COUNTERS, Protocol::counters_are_true),
             P::always(OUT_OF_SIGHT, Protocol::failed_attempts_show_nothing),
@@ -65,7 +65,7 @@ impl Protocol {
 
     /// Whether the request's scope still has a value from before its generation. For a physical removal, a value on the
     /// disk counts (in an epoch directory, the trash or staging). For a logical one, only a visible value does.
-    fn left(&self, s: &System, r: &Request) -> bool {
+    fn has_older_value(&self, s: &System, r: &Request) -> bool {
         (0..VALUES).filter(|&value| r.scope.has(self.owners[value])).any(|value| {
             let epoch = match r.mode {
                 Mode::Physical => s.disk.records[value].map(|record| record.epoch),
@@ -78,7 +78,7 @@ impl Protocol {
     }
 
     /// Whether a value remains that was visible in the request's scope when the request was made.
-    fn left_doomed(&self, s: &System, r: &Request) -> bool {
+    fn has_doomed_value(&self, s: &System, r: &Request) -> bool {
         (0..VALUES).filter(|&value| r.doomed[value]).any(|value| match r.mode {
             Mode::Physical => s.disk.records[value].is_some(),
             Mode::Logical => s.daemon.names[value].is_some(),
@@ -153,8 +153,8 @@ impl Protocol {
             let closed = !s.daemon.fences[tenant].is_open();
             let names =
                 (0..VALUES).filter(|v| self.owners[*v] == tenant && s.daemon.names[*v].is_some()).count();
-            (acked >= s.seen.fenced_for[tenant] || closed)
-                && (acked >= s.seen.pending_at_start[tenant] || names == 0)
+            (acked >= s.history.fenced_for[tenant] || closed)
+                && (acked >= s.history.pending_at_start[tenant] || names == 0)
         })
     }
 
@@ -163,7 +163,7 @@ impl Protocol {
         let globals = s.ledger.requests.iter().filter(|r| r.scope == Scope::Global && acknowledged(s, r));
         let earlier = globals.clone().all(|r| {
             let lower = |p: &Pending| p.generation < r.generation;
-            !pending.iter().any(lower) && !self.left(s, r) && !self.left_doomed(s, r)
+            !pending.iter().any(lower) && !self.has_older_value(s, r) && !self.has_doomed_value(s, r)
         });
         // A tenant's later request counts as acknowledged only if the store has really sent an acknowledgement for it.
         let later = s.ledger.requests.iter().filter(|r| acknowledged(s, r));

@@ -82,7 +82,7 @@ struct Protocol {
     writes: [bool; WRITERS],
     /// Whether a writer is told its epoch first, with its work, and creates its file later.
     conditional: [bool; WRITERS],
-    luck: Luck,
+    faults: FaultBudget,
     /// Whether a crash may be a power loss, which undoes all changes that were not synced.
     power_loss: bool,
     /// Whether answers to `ledger.submit` and `ledger.ack` get lost.
@@ -131,7 +131,7 @@ impl Protocol {
             owners: [0, 1, 0, 1],
             writes: [false; WRITERS],
             conditional: [false; WRITERS],
-            luck: Luck::default(),
+            faults: FaultBudget::default(),
             power_loss: false,
             lost_answers: false,
             peer: false,
@@ -159,8 +159,8 @@ impl Model for Protocol {
             synced: Disk::fresh(),
             daemon,
             writers: Default::default(),
-            luck: self.luck,
-            seen: Seen::default(),
+            faults: self.faults,
+            history: History::default(),
         }]
     }
 
@@ -178,7 +178,7 @@ impl Model for Protocol {
 }
 
 /// Formats a path through the model, with one step on each line.
-fn shown(actions: Vec<Action>) -> String {
+fn format_path(actions: Vec<Action>) -> String {
     let line = |action: Action| match action {
         Action::Step(step) => step.name().to_owned(),
         Action::Fails(step) => format!("{} fails", step.name()),
@@ -188,14 +188,14 @@ fn shown(actions: Vec<Action>) -> String {
 }
 
 /// Asserts that all properties hold. Fewer than `least` states would mean that the model no longer explores enough.
-fn holds(protocol: Protocol, least: usize) {
+fn assert_holds(protocol: Protocol, least: usize) {
     let properties = protocol.all_properties();
     let checker = protocol.checker().spawn_bfs().join();
     let states = checker.unique_state_count();
     let mut found = checker.discoveries();
     for property in properties {
         match (property.expectation.discovery_is_failure(), found.remove(property.name)) {
-            (true, Some(path)) => panic!("violated: {}{}", property.name, shown(path.into_actions())),
+            (true, Some(path)) => panic!("violated: {}{}", property.name, format_path(path.into_actions())),
             (false, None) => panic!("impossible: {}", property.name),
             _ => {}
         }
@@ -213,7 +213,7 @@ fn breaks(mut protocol: Protocol, mistake: Mistake, invariant: &'static str) {
     let Some(path) = checker.discovery(invariant) else {
         panic!("{mistake:?} got through {states} states without violating: {invariant}");
     };
-    println!("{states} states; {mistake:?} violates: {invariant}{}", shown(path.into_actions()));
+    println!("{states} states; {mistake:?} violates: {invariant}{}", format_path(path.into_actions()));
 }
 
 const A: Scope = Scope::Tenant(0);
@@ -222,31 +222,31 @@ const PHYSICAL: Mode = Mode::Physical;
 const LOGICAL: Mode = Mode::Logical;
 
 fn one_tenant() -> Protocol {
-    let luck = Luck { crashes: 1, failures: 1, evictions: 1 };
+    let faults = FaultBudget { crashes: 1, failures: 1, evictions: 1 };
     let writers =
         Protocol { writes: [true, true], conditional: [true, false], ..Protocol::new(&[(A, PHYSICAL)]) };
-    Protocol { luck, ..writers }
+    Protocol { faults, ..writers }
 }
 
 fn tenant_and_global() -> Protocol {
-    let luck = Luck { crashes: 1, ..Luck::default() };
+    let faults = FaultBudget { crashes: 1, ..FaultBudget::default() };
     let callers = [(A, PHYSICAL), (Scope::Global, PHYSICAL)];
-    Protocol { writes: [true, false], luck, power_loss: true, ..Protocol::new(&callers) }
+    Protocol { writes: [true, false], faults, power_loss: true, ..Protocol::new(&callers) }
 }
 
 fn writers_and_failure() -> Protocol {
-    let luck = Luck { failures: 1, ..Luck::default() };
+    let faults = FaultBudget { failures: 1, ..FaultBudget::default() };
     let callers = [(A, PHYSICAL), (Scope::Global, PHYSICAL)];
-    Protocol { writes: [true, true], conditional: [true, false], luck, ..Protocol::new(&callers) }
+    Protocol { writes: [true, true], conditional: [true, false], faults, ..Protocol::new(&callers) }
 }
 
 fn two_tenants() -> Protocol {
-    let luck = Luck { crashes: 1, failures: 0, evictions: 1 };
+    let faults = FaultBudget { crashes: 1, failures: 0, evictions: 1 };
     let callers = [(A, PHYSICAL), (B, PHYSICAL)];
     Protocol {
         writes: [true, false],
         conditional: [true; 2],
-        luck,
+        faults,
         power_loss: true,
         ..Protocol::new(&callers)
     }
@@ -259,91 +259,91 @@ fn logical_tenant_and_global() -> Protocol {
 
 fn tenant_and_logical_global() -> Protocol {
     let callers = [(A, PHYSICAL), (Scope::Global, LOGICAL)];
-    let luck = Luck { crashes: 1, failures: 1, evictions: 0 };
-    Protocol { callers: callers.to_vec(), luck, ..tenant_and_global() }
+    let faults = FaultBudget { crashes: 1, failures: 1, evictions: 0 };
+    Protocol { callers: callers.to_vec(), faults, ..tenant_and_global() }
 }
 
 fn tenant_both_ways() -> Protocol {
-    let luck = Luck { crashes: 1, failures: 1, evictions: 0 };
-    Protocol { luck, power_loss: true, ..Protocol::new(&[(A, PHYSICAL), (A, LOGICAL)]) }
+    let faults = FaultBudget { crashes: 1, failures: 1, evictions: 0 };
+    Protocol { faults, power_loss: true, ..Protocol::new(&[(A, PHYSICAL), (A, LOGICAL)]) }
 }
 
 fn three_removals() -> Protocol {
-    let luck = Luck { crashes: 1, ..Luck::default() };
+    let faults = FaultBudget { crashes: 1, ..FaultBudget::default() };
     Protocol {
-        luck,
+        faults,
         power_loss: true,
         ..Protocol::new(&[(A, PHYSICAL), (B, PHYSICAL), (Scope::Global, PHYSICAL)])
     }
 }
 
 fn tenant_both_ways_and_global() -> Protocol {
-    let luck = Luck { crashes: 1, ..Luck::default() };
-    Protocol { luck, ..Protocol::new(&[(A, PHYSICAL), (A, LOGICAL), (Scope::Global, PHYSICAL)]) }
+    let faults = FaultBudget { crashes: 1, ..FaultBudget::default() };
+    Protocol { faults, ..Protocol::new(&[(A, PHYSICAL), (A, LOGICAL), (Scope::Global, PHYSICAL)]) }
 }
 
 fn two_crashes_and_lost_answers() -> Protocol {
-    let luck = Luck { crashes: 2, ..Luck::default() };
+    let faults = FaultBudget { crashes: 2, ..FaultBudget::default() };
     let callers = [(A, PHYSICAL), (Scope::Global, PHYSICAL)];
-    Protocol { luck, power_loss: true, lost_answers: true, ..Protocol::new(&callers) }
+    Protocol { faults, power_loss: true, lost_answers: true, ..Protocol::new(&callers) }
 }
 
 fn two_storages() -> Protocol {
-    let luck = Luck { crashes: 1, ..Luck::default() };
-    Protocol { peer: true, luck, ..two_crashes_and_lost_answers() }
+    let faults = FaultBudget { crashes: 1, ..FaultBudget::default() };
+    Protocol { peer: true, faults, ..two_crashes_and_lost_answers() }
 }
 
 #[test]
 fn one_tenant_holds() {
-    holds(one_tenant(), 5_000);
+    assert_holds(one_tenant(), 5_000);
 }
 
 #[test]
 fn tenant_and_global_hold() {
-    holds(tenant_and_global(), 10_000);
+    assert_holds(tenant_and_global(), 10_000);
 }
 
 #[test]
 fn writers_and_a_failure_hold() {
-    holds(writers_and_failure(), 40_000);
+    assert_holds(writers_and_failure(), 40_000);
 }
 
 #[test]
 fn two_tenants_hold() {
-    holds(two_tenants(), 50_000);
+    assert_holds(two_tenants(), 50_000);
 }
 
 #[test]
 fn a_logical_tenant_and_a_physical_global_hold() {
-    holds(logical_tenant_and_global(), 10_000);
+    assert_holds(logical_tenant_and_global(), 10_000);
 }
 
 #[test]
 fn a_physical_tenant_and_a_logical_global_hold() {
-    holds(tenant_and_logical_global(), 50_000);
+    assert_holds(tenant_and_logical_global(), 50_000);
 }
 
 #[test]
 fn one_tenant_both_ways_holds() {
-    holds(tenant_both_ways(), 1_000);
+    assert_holds(tenant_both_ways(), 1_000);
 }
 
 #[test]
 fn three_removals_hold() {
-    holds(three_removals(), 40_000);
+    assert_holds(three_removals(), 40_000);
 }
 
 #[test]
 fn a_tenant_both_ways_and_a_global_hold() {
-    holds(tenant_both_ways_and_global(), 10_000);
+    assert_holds(tenant_both_ways_and_global(), 10_000);
 }
 
 #[test]
 fn two_crashes_and_lost_answers_hold() {
-    holds(two_crashes_and_lost_answers(), 30_000);
+    assert_holds(two_crashes_and_lost_answers(), 30_000);
 }
 
 #[test]
 fn two_storages_hold() {
-    holds(two_storages(), 30_000);
+    assert_holds(two_storages(), 30_000);
 }

@@ -114,9 +114,9 @@ impl Protocol {
     }
 
     fn fence(&self, s: &mut System, what: Pending) {
-        for tenant in self.affected(s, what) {
+        for tenant in self.affected_tenants(s, what) {
             s.daemon.fences[tenant].close(what.generation);
-            s.seen.fenced_for[tenant] = s.seen.fenced_for[tenant].max(what.generation);
+            s.history.fenced_for[tenant] = s.history.fenced_for[tenant].max(what.generation);
         }
     }
 
@@ -137,7 +137,7 @@ impl Protocol {
     }
 
     /// The agent starts an attempt at an entry of the poll. If the marker covers the entry, it resumes after the marker.
-    fn take(&self, s: &mut System, what: Pending) {
+    fn start_attempt(&self, s: &mut System, what: Pending) {
         if self.is(Mistake::DestructivePoll) {
             s.ledger.floors.set(what.scope, 0);
         }
@@ -148,19 +148,19 @@ impl Protocol {
     }
 
     /// The scope that a removal really clears. Only a planted mistake makes it differ from the requested scope.
-    fn reach(&self, what: Pending) -> Scope {
+    fn cleared_scope(&self, what: Pending) -> Scope {
         if self.is(Mistake::GlobalInstead) { Scope::Global } else { what.scope }
     }
 
     /// The tenants in a removal's scope whose epoch is still below its generation.
-    fn affected(&self, s: &System, what: Pending) -> Vec<usize> {
-        let reach = self.reach(what);
-        let behind = |t: &usize| reach.has(*t) && s.daemon.fences[*t].epoch < what.generation;
+    fn affected_tenants(&self, s: &System, what: Pending) -> Vec<usize> {
+        let cleared_scope = self.cleared_scope(what);
+        let behind = |t: &usize| cleared_scope.has(*t) && s.daemon.fences[*t].epoch < what.generation;
         (0..TENANTS).filter(behind).collect()
     }
 
     /// The next value to delete from the trash: a record of the scope in an epoch below the generation.
-    fn trashed(&self, s: &System, what: Pending) -> Option<usize> {
+    fn next_trashed_value(&self, s: &System, what: Pending) -> Option<usize> {
         let trash = |place| match place {
             Place::Live => false,
             Place::Trash(of) => !self.is(Mistake::OwnTrashAlone) || of == what.generation,
@@ -168,7 +168,7 @@ impl Protocol {
         (0..VALUES).find(|&value| {
             let owner = self.owners[value];
             let below = |r: Record| r.dir < what.generation && s.disk.dir(owner, r.dir).is_some_and(trash);
-            self.reach(what).has(owner) && s.disk.records[value].is_some_and(below)
+            self.cleared_scope(what).has(owner) && s.disk.records[value].is_some_and(below)
         })
     }
 
@@ -176,7 +176,7 @@ impl Protocol {
     fn staged(&self, s: &System, what: Pending) -> Option<usize> {
         (0..WRITERS).filter(|_| !self.is(Mistake::StagedStays)).find(|&w| {
             let below = s.writers[w].staged().is_some_and(|epoch| epoch < what.generation);
-            self.reach(what).has(self.owners[TENANTS + w]) && below
+            self.cleared_scope(what).has(self.owners[TENANTS + w]) && below
         })
     }
 
@@ -188,7 +188,7 @@ impl Protocol {
         });
         let kept = what.mode == Mode::Physical
             && !self.is(Mistake::NoVerify)
-            && (self.trashed(s, what).is_some() || self.staged(s, what).is_some());
+            && (self.next_trashed_value(s, what).is_some() || self.staged(s, what).is_some());
         live.is_none() && !named && !kept
     }
 
@@ -201,22 +201,22 @@ impl Protocol {
         match plan[work.at] {
             Step::Fence => self.fence(s, what),
             Step::Drain => {
-                let affected = self.affected(s, what);
+                let affected_tenants = self.affected_tenants(s, what);
                 let leased =
-                    |w: usize| s.writers[w].has_lease() && affected.contains(&self.owners[TENANTS + w]);
+                    |w: usize| s.writers[w].has_lease() && affected_tenants.contains(&self.owners[TENANTS + w]);
                 if (0..WRITERS).any(leased) {
                     return None;
                 }
             }
             Step::Hide => {
                 for value in 0..VALUES {
-                    let gone = self.affected(s, what).contains(&self.owners[value]);
+                    let gone = self.affected_tenants(s, what).contains(&self.owners[value]);
                     s.daemon.names[value].take_if(|epoch| gone && *epoch < what.generation);
                 }
             }
             Step::Trash => {
                 let live = |place| place == Place::Live;
-                if let Some((tenant, epoch)) = s.disk.first_dir(self.reach(what), what.generation, live) {
+                if let Some((tenant, epoch)) = s.disk.first_dir(self.cleared_scope(what), what.generation, live) {
                     s.disk.dirs[tenant][usize::from(epoch)] = Some(Place::Trash(what.generation));
                     done = false;
                 }
@@ -229,13 +229,13 @@ impl Protocol {
             Step::Verify => {}
             Step::Sync => s.synced = s.disk,
             Step::Epoch => {
-                for tenant in self.affected(s, what) {
+                for tenant in self.affected_tenants(s, what) {
                     s.disk.make_dir(tenant, what.generation);
                 }
             }
             Step::Marker => s.marker.advance(what.scope, what.generation),
             Step::Counters => {
-                for tenant in self.affected(s, what) {
+                for tenant in self.affected_tenants(s, what) {
                     let left =
                         if what.mode == Mode::Physical { 0 } else { s.disk.count(&self.owners, tenant) };
                     s.daemon.usage[tenant] = Some(left);
@@ -254,11 +254,11 @@ impl Protocol {
 
     /// `removal.delete`: deletes one record or staged value, or at last the directories. Returns whether it is done.
     fn delete_one(&self, s: &mut System, what: Pending) -> bool {
-        if let Some(value) = self.trashed(s, what) {
+        if let Some(value) = self.next_trashed_value(s, what) {
             let owner = self.owners[value];
             s.disk.records[value] = None;
             // A later logical removal left this record, and its tenant is open again. `removal.counters` skips that tenant.
-            if !self.affected(s, what).contains(&owner) {
+            if !self.affected_tenants(s, what).contains(&owner) {
                 s.daemon.usage[owner] = s.daemon.usage[owner].map(|n| n.saturating_sub(1));
             }
             return false;
@@ -268,7 +268,7 @@ impl Protocol {
             return false;
         }
         let trash = |place| place != Place::Live;
-        while let Some((tenant, epoch)) = s.disk.first_dir(self.reach(what), what.generation, trash) {
+        while let Some((tenant, epoch)) = s.disk.first_dir(self.cleared_scope(what), what.generation, trash) {
             let holds =
                 |v: usize| self.owners[v] == tenant && s.disk.records[v].is_some_and(|r| r.dir == epoch);
             if (0..VALUES).any(holds) {
@@ -281,7 +281,7 @@ impl Protocol {
 
     /// `removal.open`: opens the fences under the new epoch, except those that a later removal has closed.
     fn open(&self, s: &mut System, what: Pending) {
-        for tenant in (0..TENANTS).filter(|t| self.reach(what).has(*t)) {
+        for tenant in (0..TENANTS).filter(|t| self.cleared_scope(what).has(*t)) {
             let fence = &mut s.daemon.fences[tenant];
             fence.epoch = fence.epoch.max(what.generation);
             // The fence's epoch will not do here: after a start it is the marker's, which may not be acknowledged yet.
@@ -314,13 +314,13 @@ impl Protocol {
         if work.at > marked || matches!(plan[work.at], Step::Fence | Step::Drain | Step::Hide) {
             return None;
         }
-        s.luck.failures -= 1;
+        s.faults.failures -= 1;
         if self.is(Mistake::NoVerify) && plan[work.at] == Step::Delete {
             s.daemon.work = Some(Work { at: work.at + 1, ..work });
             return Some(());
         }
         if self.is(Mistake::CountersOnFailure) {
-            for tenant in self.affected(s, work.what) {
+            for tenant in self.affected_tenants(s, work.what) {
                 s.daemon.usage[tenant] = Some(0);
             }
         }
@@ -377,9 +377,9 @@ impl Protocol {
     }
 
     fn crash(&self, s: &mut System, power: bool) {
-        s.luck.crashes -= 1;
+        s.faults.crashes -= 1;
         s.daemon = Daemon::default();
-        s.seen = Seen { wronged: s.seen.wronged, ..Seen::default() };
+        s.history = History { has_lost_value: s.history.has_lost_value, ..History::default() };
         for writer in &mut s.writers {
             // A writer that has staged nothing yet survives the crash, and keeps its epoch. Staged files are lost.
             if !matches!(writer, Writer::Idle | Writer::Told(_)) {
@@ -400,8 +400,8 @@ impl Protocol {
                     let acked = s.ledger.watermarks[0].epoch_of(tenant);
                     let of_tenant = pending.iter().filter(|p| p.scope.has(tenant)).map(|p| p.generation);
                     let towards = of_tenant.filter(|g| *g > acked).max();
-                    s.seen.pending_at_start[tenant] = towards.unwrap_or(0);
-                    s.seen.fenced_for[tenant] = towards.unwrap_or(0);
+                    s.history.pending_at_start[tenant] = towards.unwrap_or(0);
+                    s.history.fenced_for[tenant] = towards.unwrap_or(0);
                     let scanned_anyway = self.is(Mistake::ScansPending);
                     s.daemon.fences[tenant] = Fence {
                         epoch: s.marker.epoch_of(tenant),
@@ -459,7 +459,7 @@ impl Protocol {
         if self.peer {
             actions.extend(self.poll(&s.ledger, 1).into_iter().map(Action::PeerAcks));
         }
-        if s.daemon.phase != Phase::Down && s.luck.crashes > 0 {
+        if s.daemon.phase != Phase::Down && s.faults.crashes > 0 {
             actions.push(Action::Crash);
             if s.disk != s.synced {
                 actions.push(Action::PowerLoss);
@@ -474,10 +474,10 @@ impl Protocol {
             Some(work) => {
                 let step = self.plan(work.what.mode)[work.at];
                 actions.push(Action::Step(step));
-                if s.luck.failures > 0 {
+                if s.faults.failures > 0 {
                     actions.push(Action::Fails(step));
                 }
-                if step == Step::Marker && s.luck.failures > 0 {
+                if step == Step::Marker && s.faults.failures > 0 {
                     actions.push(Action::MarkerUncertain);
                 }
                 if step == Step::Ack && self.lost_answers {
@@ -488,7 +488,7 @@ impl Protocol {
         actions.extend((0..WRITERS).filter(|w| self.writes[*w]).map(Action::Write));
         for value in 0..VALUES {
             let open = s.daemon.fences[self.owners[value]].is_open();
-            if s.daemon.names[value].is_some() && open && s.luck.evictions > 0 {
+            if s.daemon.names[value].is_some() && open && s.faults.evictions > 0 {
                 actions.push(Action::Evict(value));
             }
             if self.is_collectable(s, value) {
@@ -510,18 +510,18 @@ impl Protocol {
                 s.callers[caller] = Caller::Answered;
             }
             Action::PeerAcks(what) => s.ledger.watermarks[1].advance(what.scope, what.generation),
-            Action::Poll(what) => self.take(&mut s, what),
+            Action::Poll(what) => self.start_attempt(&mut s, what),
             Action::Step(_) => self.advance(&mut s)?,
             Action::Fails(_) => self.fail(&mut s)?,
             Action::MarkerUncertain => {
                 self.advance(&mut s)?;
-                s.luck.failures -= 1;
+                s.faults.failures -= 1;
                 s.daemon.work = None;
             }
             Action::AckUnanswered => self.acknowledge(&mut s, before.daemon.work?.what),
             Action::Write(w) => self.write(&mut s, w)?,
             Action::Evict(value) => {
-                s.luck.evictions -= 1;
+                s.faults.evictions -= 1;
                 self.discard(&mut s, value);
             }
             Action::Collect(value) => self.discard(&mut s, value),
@@ -529,15 +529,15 @@ impl Protocol {
             Action::PowerLoss => self.crash(&mut s, true),
             Action::Recover(_) => self.recover(&mut s),
         }
-        if s.luck.crashes == 0 || !self.power_loss {
+        if s.faults.crashes == 0 || !self.power_loss {
             s.synced = s.disk;
         }
-        s.seen.wronged |= self.wronged(before, &s, action);
+        s.history.has_lost_value |= self.has_lost_value(before, &s, action);
         Some(s)
     }
 
     /// Whether an action has deleted or hidden a value that no removal covers and that was not evicted.
-    fn wronged(&self, before: &System, after: &System, action: Action) -> bool {
+    fn has_lost_value(&self, before: &System, after: &System, action: Action) -> bool {
         let asked = |value: usize, epoch: Number| {
             let covers = |r: &Request| r.scope.has(self.owners[value]) && r.generation > epoch;
             action == Action::Evict(value) || after.ledger.requests.iter().any(covers)

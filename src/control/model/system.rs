@@ -239,7 +239,7 @@ pub(super) struct Daemon {
 
 /// How many crashes, failed steps and evictions may still happen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) struct Luck {
+pub(super) struct FaultBudget {
     pub(super) crashes: u8,
     pub(super) failures: u8,
     pub(super) evictions: u8,
@@ -258,13 +258,13 @@ pub(in crate::control) enum Caller {
 
 /// History that only the invariants read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(in crate::control) struct Seen {
+pub(in crate::control) struct History {
     /// The generation that each tenant was fenced for since the start of the daemon.
     pub(super) fenced_for: [Number; TENANTS],
     /// The generation that each tenant had pending when the daemon started.
     pub(super) pending_at_start: [Number; TENANTS],
     /// A value went that no removal covers and nobody evicted.
-    pub(super) wronged: bool,
+    pub(super) has_lost_value: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -278,8 +278,8 @@ pub(super) struct System {
     pub(super) synced: Disk,
     pub(super) daemon: Daemon,
     pub(super) writers: [Writer; WRITERS],
-    pub(super) luck: Luck,
-    pub(super) seen: Seen,
+    pub(super) faults: FaultBudget,
+    pub(super) history: History,
 }
 
 impl Disk {

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, Span, Stop, read_memory, settle};
+use super::fields::{FieldReader, Span, ParseFailure, read_memory, split_failure};
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::wire;
@@ -47,16 +47,16 @@ pub fn read_index(index: &File, bucket_bytes: u64) -> io::Result<Result<Vec<Pack
 /// Like [`read_index`], but also returns the keys' positions in the index file, which erasing an entry needs.
 pub(crate) fn read_entries(index: &File, bucket_bytes: u64) -> io::Result<Result<Index, Malformed>> {
     let index_bytes = index.metadata()?.len();
-    settle(read_values(&|buf, at| index.read_at(buf, at), index_bytes, bucket_bytes))
+    split_failure(read_values(&|buf, at| index.read_at(buf, at), index_bytes, bucket_bytes))
 }
 
 /// Like [`read_index`], for an index that is in memory.
 pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, Malformed> {
     let found = read_values(&|buf, at| Ok(read_memory(index, buf, at)), index.len() as u64, bucket_bytes);
-    settle(found).expect("memory does not fail").map(Index::into_values)
+    split_failure(found).expect("memory does not fail").map(Index::into_values)
 }
 
-fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: u64) -> Result<Index, Stop> {
+fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: u64) -> Result<Index, ParseFailure> {
     if index_bytes == 0 {
         return Err(Malformed::Empty.into());
     }
@@ -68,7 +68,7 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
             KEY => keys.push((reader.read(field.bytes()?)?.into_boxed_slice(), field.bytes()?)),
             PLACE => places.push(read_place(&reader.read(field.bytes()?)?)?),
             DATA_BYTES => {}
-            _ => return Err(field.other_type()),
+            _ => return Err(field.unexpected_type()),
         }
     }
     if keys.len() != places.len() {
@@ -109,14 +109,14 @@ pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
 }
 
 /// Parses the place of one value into the key's offset, the key's length and the value's length.
-fn read_place(message: &[u8]) -> Result<[u64; 3], Stop> {
+fn read_place(message: &[u8]) -> Result<[u64; 3], ParseFailure> {
     let read = |buf: &mut [u8], at| Ok(read_memory(message, buf, at));
     let mut reader = FieldReader::<32>::new(&read, Span { offset: 0, bytes: message.len() as u64 });
     let mut place = [0; 3];
     while let Some(field) = reader.next()? {
         match field.number {
             PLACE_OFFSET..=PLACE_VALUE_BYTES => place[field.number as usize - 1] = field.value()?,
-            _ => return Err(field.other_type()),
+            _ => return Err(field.unexpected_type()),
         }
     }
     Ok(place)

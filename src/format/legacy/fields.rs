@@ -29,30 +29,30 @@ impl Span {
 
 /// Why the parsing of a message has stopped early.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum ParseFailure {
     Io(io::Error),
     Malformed(Malformed),
 }
 
-impl From<Malformed> for Stop {
+impl From<Malformed> for ParseFailure {
     fn from(why: Malformed) -> Self {
-        Stop::Malformed(why)
+        ParseFailure::Malformed(why)
     }
 }
 
-/// Splits a [`Stop`] into two results: the outer error is a failed read, and the inner one a malformed message.
-pub(super) fn settle<T>(end: Result<T, Stop>) -> io::Result<Result<T, Malformed>> {
+/// Splits a [`ParseFailure`] into two results: the outer error is a failed read, and the inner one a malformed message.
+pub(super) fn split_failure<T>(end: Result<T, ParseFailure>) -> io::Result<Result<T, Malformed>> {
     match end {
         Ok(found) => Ok(Ok(found)),
-        Err(Stop::Malformed(why)) => Ok(Err(why)),
-        Err(Stop::Io(e)) => Err(e),
+        Err(ParseFailure::Malformed(why)) => Ok(Err(why)),
+        Err(ParseFailure::Io(e)) => Err(e),
     }
 }
 
 pub(super) type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<usize>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
+pub(super) enum FieldContent {
     Number(u64),
     /// The position of a length-delimited content: bytes, a text or a message.
     Bytes(Span),
@@ -63,25 +63,25 @@ pub(super) enum Content {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Field {
     pub(super) number: u32,
-    pub(super) content: Content,
+    pub(super) content: FieldContent,
     at: u64,
     wire_type: u8,
 }
 
 impl Field {
     /// The error for a field that is unknown, or that has an unexpected wire type.
-    pub(super) fn other_type(self) -> Stop {
+    pub(super) fn unexpected_type(self) -> ParseFailure {
         Malformed::WireType { at: self.at, field: self.number, wire_type: self.wire_type }.into()
     }
 
     /// The position of the field's bytes. Fails if the field is not length-delimited.
-    pub(super) fn bytes(self) -> Result<Span, Stop> {
-        if let Content::Bytes(span) = self.content { Ok(span) } else { Err(self.other_type()) }
+    pub(super) fn bytes(self) -> Result<Span, ParseFailure> {
+        if let FieldContent::Bytes(span) = self.content { Ok(span) } else { Err(self.unexpected_type()) }
     }
 
     /// The field's number value. Fails if the field is not a varint.
-    pub(super) fn value(self) -> Result<u64, Stop> {
-        if let Content::Number(number) = self.content { Ok(number) } else { Err(self.other_type()) }
+    pub(super) fn value(self) -> Result<u64, ParseFailure> {
+        if let FieldContent::Number(number) = self.content { Ok(number) } else { Err(self.unexpected_type()) }
     }
 }
 
@@ -106,30 +106,30 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         FieldReader { read, end: message.end(), at, field_at: at, window, window_at: 0, window_bytes: 0 }
     }
 
-    pub(super) fn next(&mut self) -> Result<Option<Field>, Stop> {
+    pub(super) fn next(&mut self) -> Result<Option<Field>, ParseFailure> {
         if self.at >= self.end {
             return Ok(None);
         }
         self.field_at = self.at;
         let (number, wire_type) = self.tag()?;
         let content = match wire_type {
-            wire::VARINT => Content::Number(self.varint()?),
-            wire::FIXED64 => self.skip(8).map(|_| Content::Fixed)?,
+            wire::VARINT => FieldContent::Number(self.varint()?),
+            wire::FIXED64 => self.skip(8).map(|_| FieldContent::Fixed)?,
             wire::BYTES => {
                 let bytes = self.varint()?;
-                Content::Bytes(self.skip(bytes)?)
+                FieldContent::Bytes(self.skip(bytes)?)
             }
-            wire::FIXED32 => self.skip(4).map(|_| Content::Fixed)?,
+            wire::FIXED32 => self.skip(4).map(|_| FieldContent::Fixed)?,
             _ => return Err(Malformed::WireType { at: self.field_at, field: number, wire_type }.into()),
         };
         Ok(Some(Field { number, content, at: self.field_at, wire_type }))
     }
 
-    fn cut(&self) -> Stop {
+    fn truncation_error(&self) -> ParseFailure {
         Malformed::Cut { at: self.field_at }.into()
     }
 
-    fn tag(&mut self) -> Result<(u32, u8), Stop> {
+    fn tag(&mut self) -> Result<(u32, u8), ParseFailure> {
         let tag = self.varint()?;
         match tag >> 3 {
             number @ 1..=MAX_FIELD_NUMBER => Ok((number as u32, (tag & 7) as u8)),
@@ -138,7 +138,7 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
     }
 
     /// Reads a varint. Like protobuf, it accepts padding with zero groups, up to ten bytes in all.
-    fn varint(&mut self) -> Result<u64, Stop> {
+    fn varint(&mut self) -> Result<u64, ParseFailure> {
         let mut value = 0;
         let mut shift = 0;
         loop {
@@ -154,23 +154,23 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         }
     }
 
-    fn skip(&mut self, bytes: u64) -> Result<Span, Stop> {
+    fn skip(&mut self, bytes: u64) -> Result<Span, ParseFailure> {
         if bytes > self.end - self.at {
-            return Err(self.cut());
+            return Err(self.truncation_error());
         }
         let span = Span { offset: self.at, bytes };
         self.at += bytes;
         Ok(span)
     }
 
-    fn byte(&mut self) -> Result<u8, Stop> {
+    fn byte(&mut self) -> Result<u8, ParseFailure> {
         let span = self.skip(1)?;
         if self.in_window(span).is_none() {
-            self.window_bytes = read_some(self.read, &mut self.window, span.offset).map_err(Stop::Io)?;
+            self.window_bytes = read_some(self.read, &mut self.window, span.offset).map_err(ParseFailure::Io)?;
             self.window_at = span.offset;
         }
         // The file may be shorter now than it was when the walk began.
-        self.in_window(span).map(|found| found[0]).ok_or_else(|| self.cut())
+        self.in_window(span).map(|found| found[0]).ok_or_else(|| self.truncation_error())
     }
 
     /// The bytes of a span, when the window holds them all.
@@ -181,12 +181,12 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
     }
 
     /// Reads a field's bytes into memory. It allocates `span.bytes`, so the caller should check that length first.
-    pub(super) fn read(&self, span: Span) -> Result<Vec<u8>, Stop> {
+    pub(super) fn read(&self, span: Span) -> Result<Vec<u8>, ParseFailure> {
         if let Some(known) = self.in_window(span) {
             return Ok(known.to_vec());
         }
         let mut bytes = vec![0; span.bytes as usize];
-        match read_whole(self.read, &mut bytes, span.offset).map_err(Stop::Io)? {
+        match read_whole(self.read, &mut bytes, span.offset).map_err(ParseFailure::Io)? {
             true => Ok(bytes),
             false => Err(Malformed::Cut { at: span.offset }.into()),
         }
@@ -236,7 +236,7 @@ mod tests {
     fn take(bytes: &[u8]) -> (Result<u64, Malformed>, usize) {
         let read = |buf: &mut [u8], at| Ok(read_memory(bytes, buf, at));
         let mut reader = FieldReader::<4>::new(&read, Span { offset: 0, bytes: bytes.len() as u64 });
-        (settle(reader.varint()).unwrap(), reader.at as usize)
+        (split_failure(reader.varint()).unwrap(), reader.at as usize)
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, Span, Stop, read_exactly, settle};
+use super::fields::{FieldReader, Span, ParseFailure, read_exactly, split_failure};
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::storage_key::MAX_STORAGE_KEY_BYTES;
@@ -21,7 +21,7 @@ const VERSION: u64 = 3;
 const STATE_BYTES: usize = 40 + 20 + 32 + 4 * 256 + 4;
 const NODE_BYTES: usize = 28;
 /// How many of the allocator's nodes are read at once.
-const CHUNK: u32 = 16 * 1024;
+const NODES_PER_READ: u32 = 16 * 1024;
 const HEAD_BYTES: usize = 24;
 /// How many bytes of a record's head its checksum covers.
 const SUMMED_HEAD_BYTES: usize = 20;
@@ -65,7 +65,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex, Malformed>> {
     let index_bytes = index.metadata()?.len();
     let read = |buf: &mut [u8], at| index.read_at(buf, at);
-    let found = || -> Result<PoolIndex, Stop> {
+    let found = || -> Result<PoolIndex, ParseFailure> {
         let mut reader = FieldReader::<WINDOW_BYTES>::new(&read, Span { offset: 0, bytes: index_bytes });
         let mut version = 0;
         let mut end = 0;
@@ -98,14 +98,14 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
         }
         Ok(PoolIndex { nodes_at, nodes, base: u64_at(&head, 0), shift: shift as u32, end, evicted })
     };
-    settle(found())
+    split_failure(found())
 }
 
 impl PoolIndex {
     /// Reads the allocator's nodes in chunks, and yields the allocated extents of each chunk.
     pub fn extents(&self, index: &File) -> impl Iterator<Item = io::Result<Vec<Extent>>> {
-        (0..self.nodes).step_by(CHUNK as usize).map(|first| {
-            let mut nodes = vec![0; NODE_BYTES * (self.nodes - first).min(CHUNK) as usize];
+        (0..self.nodes).step_by(NODES_PER_READ as usize).map(|first| {
+            let mut nodes = vec![0; NODE_BYTES * (self.nodes - first).min(NODES_PER_READ) as usize];
             if !read_exactly(index, &mut nodes, self.nodes_at + u64::from(first) * NODE_BYTES as u64)? {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

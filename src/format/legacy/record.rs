@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, ReadAt, Span, Stop, read_memory, settle};
+use super::fields::{FieldReader, ReadAt, Span, ParseFailure, read_memory, split_failure};
 use super::malformed::{MAX_FIELDS, Malformed};
 use super::storage_key::{MAX_STORAGE_KEY_BYTES, StorageKey};
 
@@ -32,16 +32,16 @@ pub struct Record {
 /// key is long. The outer error is a failed read, which does not mean that the record is invalid.
 pub fn locate(file: &fs::File) -> io::Result<Result<Record, Malformed>> {
     let file_bytes = file.metadata()?.len();
-    settle(read_record(&|buf, at| file.read_at(buf, at), file_bytes))
+    split_failure(read_record(&|buf, at| file.read_at(buf, at), file_bytes))
 }
 
 /// Like [`locate`], for a record that is in memory.
 pub fn locate_bytes(bytes: &[u8]) -> Result<Record, Malformed> {
     let found = read_record(&|buf, at| Ok(read_memory(bytes, buf, at)), bytes.len() as u64);
-    settle(found).expect("memory does not fail")
+    split_failure(found).expect("memory does not fail")
 }
 
-fn read_record(read: ReadAt<'_>, file_bytes: u64) -> Result<Record, Stop> {
+fn read_record(read: ReadAt<'_>, file_bytes: u64) -> Result<Record, ParseFailure> {
     if file_bytes == 0 {
         return Err(Malformed::Empty.into());
     }
@@ -84,7 +84,7 @@ mod tests {
             buf[..n].copy_from_slice(&rest[..n]);
             Ok(n)
         };
-        let found = settle(read_record(&read, file_bytes)).unwrap();
+        let found = split_failure(read_record(&read, file_bytes)).unwrap();
         (found, reads.get())
     }
 
@@ -119,7 +119,7 @@ mod tests {
         };
         assert!(read_record(&read, 3).is_ok());
         let read = |_: &mut [u8], _| Err(io::Error::from_raw_os_error(libc::EIO));
-        let error = settle(read_record(&read, 3)).unwrap_err();
+        let error = split_failure(read_record(&read, 3)).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO));
     }
 }
