@@ -1,7 +1,12 @@
-//! Keeps event loops asleep until the others fall behind.
+//! Keeps surplus event loops asleep until the active ones fall behind.
 //!
-//! The kernel gives requests to the loops in turn, which slows a single client down: each request wakes another processor, with cold
-//! caches. So a loop stands by once most loops are idle. While requests come, the timer checks whether they queue, and calls one back.
+//! The kernel gives requests to the loops in turn, which slows a single client down: each request wakes another
+//! processor, with cold caches. So the number of active loops follows the load:
+//!
+//! 1. Each loop counts the beginning and the end of its requests ([`LoopCounts`]).
+//! 2. Once most loops have been idle for a while ([`SurplusScore`]), one *stands by*: it sleeps instead of reading requests.
+//! 3. While a loop stands by, the timer checks whether requests queue up, and wakes one loop if they do ([`Checks`]).
+//! 4. The checks end while no requests come, and the next request restarts them ([`RestartFlag`]).
 
 use std::cell::OnceCell;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -13,45 +18,133 @@ use parking_lot::{Condvar, Mutex};
 
 use super::proc_task::{self, Thread};
 
-/// The time between two checks, and after one that found requests queued.
-const CHECK: Duration = Duration::from_millis(10);
-const RECHECK: Duration = Duration::from_millis(1);
-/// The checks end after so many without a request.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// The time until the next check, after one that found requests queued.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
+/// The checks end after this many in a row have seen no request.
 const QUIET_CHECKS: u32 = 20;
-/// A request that ends while most loops are idle adds one to the surplus, and any other takes off [`BUSY`]. At [`MOST_SURPLUS`] a loop
-/// stands by.
+/// A loop stands by at this score. A request adds 1 to it if most loops are idle, and else takes off `BUSY_PENALTY`.
 const MOST_SURPLUS: u32 = 32;
-const BUSY: u32 = 4;
+const BUSY_PENALTY: u32 = 4;
 
-/// The event loops of a mount. A loop counts from its first request on.
+/// Decides which event loops of a mount sleep. A request takes the lock only to restart the checks or to stand by.
 pub(crate) struct Standby {
-    /// So many loops never stand by.
-    least: usize,
-    /// The loops that do not stand by, and those of them that have a request in hand.
-    active: AtomicUsize,
-    in_hand: AtomicUsize,
-    ended: AtomicU64,
-    surplus: AtomicU32,
-    /// A loop stands by, and no checks run.
-    needs_checks: AtomicBool,
-    state: Mutex<State>,
-    called: Condvar,
+    /// This many loops never stand by.
+    least_active: usize,
+    counts: LoopCounts,
+    surplus: SurplusScore,
+    restart_flag: RestartFlag,
+    state: Mutex<SleepingLoops>,
+    woken: Condvar,
 }
 
 tables!(Standby { state });
 
 #[derive(Default)]
-struct State {
-    /// The thread ids of the loops that stand by.
+struct SleepingLoops {
+    /// The thread ids of the loops that stand by, in the order in which they fell asleep.
     sleeping: Vec<u32>,
-    /// While this is above 0, none does.
+    /// The number of [`Recall`]s. No loop stands by while there is one.
     recalls: usize,
-    is_checked: bool,
+    are_checks_running: bool,
 }
 
-tables!(State { sleeping });
+tables!(SleepingLoops { sleeping });
 
-/// Keeps all loops reading until it is dropped.
+impl SleepingLoops {
+    /// Marks the checks as running. Returns whether they were not, so that the caller must start them.
+    fn claim_start_of_checks(&mut self) -> bool {
+        !std::mem::replace(&mut self.are_checks_running, true)
+    }
+}
+
+#[derive(Default)]
+struct LoopCounts {
+    /// The loops that do not stand by. A loop counts from its first request on.
+    active: AtomicUsize,
+    /// The active loops that are handling a request.
+    busy: AtomicUsize,
+    ended_requests: AtomicU64,
+}
+
+impl LoopCounts {
+    fn add_active(&self, loops: usize) {
+        self.active.fetch_add(loops, SeqCst);
+    }
+
+    fn remove_active(&self) {
+        self.active.fetch_sub(1, SeqCst);
+    }
+
+    fn begin_request(&self) {
+        self.busy.fetch_add(1, SeqCst);
+    }
+
+    /// Returns how many loops were busy, including the caller.
+    fn end_request(&self) -> usize {
+        self.ended_requests.fetch_add(1, Relaxed);
+        self.busy.fetch_sub(1, SeqCst)
+    }
+
+    fn active(&self) -> usize {
+        self.active.load(SeqCst)
+    }
+
+    fn has_one_active(&self) -> bool {
+        self.active.load(Relaxed) == 1
+    }
+
+    fn busy(&self) -> usize {
+        self.busy.load(SeqCst)
+    }
+
+    fn ended_requests(&self) -> u64 {
+        self.ended_requests.load(Relaxed)
+    }
+}
+
+fn are_most_busy(busy_loops: usize, active_loops: usize) -> bool {
+    2 * busy_loops > active_loops
+}
+
+/// A score that rises while there are more active loops than the requests need. Concurrent updates may be lost.
+#[derive(Default)]
+struct SurplusScore(AtomicU32);
+
+impl SurplusScore {
+    /// Scores a request that has ended. Returns whether the score has reached [`MOST_SURPLUS`], and then restarts it.
+    fn score_request(&self, were_most_busy: bool) -> bool {
+        let before = self.0.load(Relaxed);
+        let score = if were_most_busy { before.saturating_sub(BUSY_PENALTY) } else { before + 1 };
+        self.0.store(score % MOST_SURPLUS, Relaxed);
+        score == MOST_SURPLUS
+    }
+
+    fn reset(&self) {
+        self.0.store(0, Relaxed);
+    }
+}
+
+/// Set when the checks end although a loop stands by. It spares all other requests the lock.
+#[derive(Default)]
+struct RestartFlag(AtomicBool);
+
+impl RestartFlag {
+    fn set(&self, must_restart: bool) {
+        self.0.store(must_restart, SeqCst);
+    }
+
+    /// Clears the flag, and returns whether it was set. This is no swap, so that the usual request only reads.
+    fn take(&self) -> bool {
+        let was_set = self.0.load(SeqCst);
+        if was_set {
+            self.set(false);
+        }
+        was_set
+    }
+}
+
+/// Keeps all loops reading requests until it is dropped.
 pub(crate) struct Recall(Arc<Standby>);
 
 impl Drop for Recall {
@@ -60,146 +153,183 @@ impl Drop for Recall {
     }
 }
 
-/// Held by a loop's thread. That ends only with the connection, and the other loops must then read of the end too.
-struct Member(Weak<Standby>);
+/// Wakes all loops for good when a loop's thread ends. That means that the connection has ended, which each must read.
+struct LoopExitGuard(Weak<Standby>);
 
-impl Drop for Member {
+impl Drop for LoopExitGuard {
     fn drop(&mut self) {
         std::mem::forget(self.0.upgrade().map(Standby::recall_all));
     }
 }
 
 thread_local! {
-    static MEMBER: OnceCell<Member> = const { OnceCell::new() };
+    static EXIT_GUARD: OnceCell<LoopExitGuard> = const { OnceCell::new() };
 }
 
 impl Standby {
-    pub(super) fn new(least: usize) -> Standby {
-        let (active, in_hand, ended, surplus, needs_checks, state, called) = Default::default();
-        Standby { least, active, in_hand, ended, surplus, needs_checks, state, called }
+    pub(super) fn new(least_active: usize) -> Standby {
+        Standby {
+            least_active,
+            counts: LoopCounts::default(),
+            surplus: SurplusScore::default(),
+            restart_flag: RestartFlag::default(),
+            state: Mutex::default(),
+            woken: Condvar::new(),
+        }
     }
 
-    /// The calling loop has read a request. Returns whether [`Checks`] must be started.
+    /// Notes that the calling loop has read a request. Returns whether the caller must start the [`Checks`].
     pub(super) fn begin_request(self: &Arc<Self>) -> bool {
-        MEMBER.with(|member| {
-            member.get_or_init(|| {
-                self.active.fetch_add(1, SeqCst);
-                Member(Arc::downgrade(self))
+        self.register_loop_once();
+        self.counts.begin_request();
+        self.restart_flag.take() && self.state.lock().claim_start_of_checks()
+    }
+
+    fn register_loop_once(self: &Arc<Self>) {
+        EXIT_GUARD.with(|guard| {
+            guard.get_or_init(|| {
+                self.counts.add_active(1);
+                LoopExitGuard(Arc::downgrade(self))
             });
         });
-        self.in_hand.fetch_add(1, SeqCst);
-        self.needs_checks.load(SeqCst) && {
-            self.needs_checks.store(false, SeqCst);
-            !std::mem::replace(&mut self.state.lock().is_checked, true)
-        }
     }
 
-    /// The calling loop is done with its request. Returns whether it is not needed.
+    /// Notes that the calling loop has finished its request. Returns whether that loop should stand by.
     pub(super) fn end_request(&self) -> bool {
-        self.ended.fetch_add(1, Relaxed);
-        let in_hand = self.in_hand.fetch_sub(1, SeqCst);
-        let active = self.active.load(SeqCst);
-        if active <= self.least {
+        let busy_loops = self.counts.end_request();
+        let active_loops = self.counts.active();
+        if active_loops <= self.least_active {
             return false;
         }
-        let surplus = self.surplus.load(Relaxed);
-        let surplus = if is_busy(in_hand, active) { surplus.saturating_sub(BUSY) } else { surplus + 1 };
-        self.surplus.store(surplus % MOST_SURPLUS, Relaxed);
-        surplus == MOST_SURPLUS
+        self.surplus.score_request(are_most_busy(busy_loops, active_loops))
     }
 
-    /// Has the calling loop sleep until it is called. `start_checks` runs first if the checks must be started.
+    /// Puts the calling loop to sleep until it is woken, unless it is needed. Calls `start_checks` first if none run.
     pub(super) fn stand_by(&self, start_checks: impl FnOnce()) {
-        let own = proc_task::own_id();
+        let own_id = proc_task::own_id();
         let mut state = self.state.lock();
-        if state.recalls > 0 || self.active.load(SeqCst) <= self.least {
+        if state.recalls > 0 || self.counts.active() <= self.least_active {
             return;
         }
-        self.active.fetch_sub(1, SeqCst);
-        state.sleeping.push(own);
-        if !std::mem::replace(&mut state.is_checked, true) {
+        self.counts.remove_active();
+        state.sleeping.push(own_id);
+        if state.claim_start_of_checks() {
             start_checks();
         }
-        self.called.wait_while(&mut state, |state| state.sleeping.contains(&own));
+        self.woken.wait_while(&mut state, |state| state.sleeping.contains(&own_id));
     }
 
-    /// Wakes the `count` loops that stood by last.
-    fn call(&self, state: &mut State, count: usize) {
-        let left = state.sleeping.len().saturating_sub(count);
-        self.active.fetch_add(state.sleeping.drain(left..).count(), SeqCst);
-        self.surplus.store(0, Relaxed);
-        self.called.notify_all();
+    /// Wakes the `count` loops that fell asleep last.
+    fn wake_loops(&self, state: &mut SleepingLoops, count: usize) {
+        let still_sleeping = state.sleeping.len().saturating_sub(count);
+        let woken_loops = state.sleeping.drain(still_sleeping..).count();
+        self.counts.add_active(woken_loops);
+        self.surplus.reset();
+        self.woken.notify_all();
     }
 
-    /// Has every loop read from the connection.
+    /// Wakes all loops, and keeps them reading requests until the result is dropped.
     pub(crate) fn recall_all(self: Arc<Self>) -> Recall {
         let mut state = self.state.lock();
         state.recalls += 1;
-        self.call(&mut state, usize::MAX);
+        self.wake_loops(&mut state, usize::MAX);
         drop(state);
         Recall(self)
     }
 
-    /// Whether only one loop reads from the connection.
-    pub(super) fn is_alone(&self) -> bool {
-        self.active.load(Relaxed) == 1
+    /// Ends the checks, unless a request has begun while a loop stands by. Returns whether they have ended.
+    fn try_end_checks(&self, state: &mut SleepingLoops) -> bool {
+        let has_sleeping_loop = !state.sleeping.is_empty();
+        // The flag is set before the count is read, so a new request either sees the flag or is counted here.
+        self.restart_flag.set(has_sleeping_loop);
+        state.are_checks_running = has_sleeping_loop && self.counts.busy() > 0;
+        !state.are_checks_running
     }
 
-    /// Whether a loop stands by, and so has no request.
+    /// Whether only one loop reads from the connection.
+    pub(super) fn is_alone(&self) -> bool {
+        self.counts.has_one_active()
+    }
+
+    /// Whether this event loop stands by, and so has no request.
     pub(crate) fn has(&self, event_loop: &Thread) -> bool {
         event_loop.id().is_some_and(|id| self.state.lock().sleeping.contains(&id))
     }
 }
 
-fn is_busy(in_hand: usize, active: usize) -> bool {
-    2 * in_hand > active
-}
-
-/// The timer's task that calls loops.
+/// The timer's task that wakes a sleeping loop when requests queue up.
 pub(super) struct Checks {
     standby: Arc<Standby>,
-    /// How many requests had ended at the last check, and since when.
-    ended: (u64, Instant),
-    quiet: u32,
+    progress: RequestProgress,
+    /// Whether the last check found requests queued, and woke no loop.
     was_behind: bool,
+}
+
+/// What the checks so far have seen of the requests.
+struct RequestProgress {
+    ended_requests: u64,
+    /// When a check last found that a request had ended, or that no loop was busy.
+    last_progress: Instant,
+    quiet_checks: u32,
+}
+
+impl RequestProgress {
+    fn update(&mut self, ended_requests: u64, busy_loops: usize) {
+        let has_any_ended = ended_requests != self.ended_requests;
+        let is_idle = busy_loops == 0;
+        self.quiet_checks = if is_idle && !has_any_ended { self.quiet_checks + 1 } else { 0 };
+        if has_any_ended || is_idle {
+            self.ended_requests = ended_requests;
+            self.last_progress = Instant::now();
+        }
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.last_progress.elapsed() > RECHECK_INTERVAL
+    }
+
+    fn is_at_rest(&self) -> bool {
+        self.quiet_checks >= QUIET_CHECKS
+    }
 }
 
 impl Checks {
     pub(super) fn new(standby: &Arc<Standby>) -> Checks {
-        let ended = (standby.ended.load(Relaxed), Instant::now());
-        Checks { standby: Arc::clone(standby), ended, quiet: 0, was_behind: false }
+        let progress = RequestProgress {
+            ended_requests: standby.counts.ended_requests(),
+            last_progress: Instant::now(),
+            quiet_checks: 0,
+        };
+        Checks { standby: Arc::clone(standby), progress, was_behind: false }
     }
 
-    /// Calls a loop if two checks in a row find most loops busy and a request unread. `on_stall` runs first if no request has ended
-    /// between the two. Returns the time until the next check; `None` if the next request must start the checks again.
+    /// Wakes a loop if two checks in a row find most loops busy and a request unread. Calls `on_stall` first if no
+    /// request has ended between the two. Returns the time until the next check, or `None` if the checks end.
     pub(super) fn run(
         &mut self,
         has_unread: impl FnOnce() -> bool,
         on_stall: impl FnOnce(),
     ) -> Option<Duration> {
         let standby = &self.standby;
-        let ended = standby.ended.load(Relaxed);
-        let in_hand = standby.in_hand.load(SeqCst);
-        self.quiet = if ended == self.ended.0 && in_hand == 0 { self.quiet + 1 } else { 0 };
-        if ended != self.ended.0 || in_hand == 0 {
-            self.ended = (ended, Instant::now());
-        }
-        let is_behind = is_busy(in_hand, standby.active.load(SeqCst)) && has_unread();
+        let ended_requests = standby.counts.ended_requests();
+        let busy_loops = standby.counts.busy();
+        self.progress.update(ended_requests, busy_loops);
+        let is_behind = are_most_busy(busy_loops, standby.counts.active()) && has_unread();
+
         let mut state = standby.state.lock();
-        if is_behind && self.was_behind {
-            if self.ended.1.elapsed() > RECHECK {
+        let must_wake = is_behind && self.was_behind;
+        if must_wake {
+            if self.progress.is_stalled() {
                 on_stall();
             }
-            standby.call(&mut state, 1);
+            standby.wake_loops(&mut state, 1);
         }
-        self.was_behind = is_behind && !self.was_behind;
-        if state.sleeping.is_empty() || self.quiet >= QUIET_CHECKS {
-            // In this order, a request either sees the flag or is seen here.
-            standby.needs_checks.store(!state.sleeping.is_empty(), SeqCst);
-            state.is_checked = !state.sleeping.is_empty() && standby.in_hand.load(SeqCst) > 0;
-            return state.is_checked.then_some(CHECK);
+        self.was_behind = is_behind && !must_wake;
+
+        if state.sleeping.is_empty() || self.progress.is_at_rest() {
+            return if standby.try_end_checks(&mut state) { None } else { Some(CHECK_INTERVAL) };
         }
-        Some(if is_behind { RECHECK } else { CHECK })
+        Some(if is_behind { RECHECK_INTERVAL } else { CHECK_INTERVAL })
     }
 }
 
@@ -210,7 +340,7 @@ mod tests {
 
     use super::*;
 
-    /// Two loops: the caller, and a thread that has served until it stood by. That ends once it is called and the sender is dropped.
+    /// Makes two loops: the caller, and a thread that stands by. The thread ends once it is woken and the sender is dropped.
     fn one_standing_by() -> (Arc<Standby>, JoinHandle<()>, mpsc::Sender<()>) {
         let standby = Arc::new(Standby::new(1));
         standby.begin_request();
@@ -234,9 +364,9 @@ mod tests {
         let (standby, other, end) = one_standing_by();
         let mut checks = Checks::new(&standby);
         let mut check = |has_unread| (checks.run(|| has_unread, || ()), standby.is_alone());
-        assert_eq!([true, true].map(&mut check), [(Some(CHECK), true); 2], "the loop is waking");
+        assert_eq!([true, true].map(&mut check), [(Some(CHECK_INTERVAL), true); 2], "the loop is waking");
         standby.begin_request();
-        let [calm, behind] = [CHECK, RECHECK].map(|pause| (Some(pause), true));
+        let [calm, behind] = [CHECK_INTERVAL, RECHECK_INTERVAL].map(|pause| (Some(pause), true));
         assert_eq!([false, true, false, true].map(&mut check), [calm, behind, calm, behind]);
         assert_eq!(check(true), (None, false));
         drop(end);
