@@ -55,7 +55,7 @@ pub enum Kind {
     NoAttribute,
     /// The buffer offered is too small.
     Range,
-    /// More symbolic links or handles than allowed.
+    /// The store has more keys than the index can hold.
     TooMany,
     /// A file in a tenant's directory is not proven to belong to that tenant, so the removal deletes nothing.
     UnprovenOwnership,
@@ -122,7 +122,7 @@ impl Error {
     }
 
     /// Marks this error as a refusal or a failure of a fleet's coordinator.
-    pub(crate) fn of_coordinator(self) -> Self {
+    pub(crate) fn blame_coordinator(self) -> Self {
         Error { is_of_coordinator: true, ..self }
     }
 

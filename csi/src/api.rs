@@ -138,7 +138,8 @@ impl Kubernetes {
     }
 
     pub(crate) fn remove_finalizer(&self, volume: &Volume, finalizer: &str) -> Result<()> {
-        let others: Vec<_> = volume.pending_finalizers.iter().flatten().filter(|name| *name != finalizer).collect();
+        let others: Vec<_> =
+            volume.pending_finalizers.iter().flatten().filter(|name| *name != finalizer).collect();
         let patch = json!({"metadata": {"resourceVersion": volume.version, "finalizers": others}});
         let action = format!("remove a finalizer from the PersistentVolume {}", volume.name);
         self.write(&action, self.volumes().patch(&volume.name, &PatchParams::default(), &Patch::Merge(patch)))

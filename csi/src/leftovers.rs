@@ -68,7 +68,7 @@ impl ChartDrive {
                 self.path.display()
             )));
         }
-        // Erasing a blank drive removes its directory.
+        // A drive of the kind "blank" has no directory once it is erased, so a missing path needs no mounted drive.
         let has_own_drive = matches!(self.kind.as_str(), "mounted" | "blank") && self.path.exists();
         drive::require_drive(&self.path, has_own_drive)
     }

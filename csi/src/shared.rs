@@ -92,7 +92,8 @@ struct Cluster {
 
 impl Cluster {
     fn watch(api: Kubernetes, longest_pause: Duration) -> Result<Self> {
-        let source = MirrorSource { api, longest_pause, consequence: CONSEQUENCE, on_change: Arc::new(|| ()) };
+        let source =
+            MirrorSource { api, longest_pause, consequence: CONSEQUENCE, on_change: Arc::new(|| ()) };
         let volumes = Mirror::start(&source, Volume::of)?;
         let claims = Mirror::start(&source, BoundClaim::of)?;
         Ok(Self { api: source.api, volumes, claims })
@@ -125,7 +126,8 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
 fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Result<Vec<Result<()>>> {
     let locked: Vec<_> = ids.iter().filter_map(|id| Some((*id, driver.locks.try_lock(id).ok()?))).collect();
     let table = MountTable::read()?;
-    let unused: Vec<_> = locked.into_iter().filter(|(id, _)| table.mount_using(id.as_str()).is_none()).collect();
+    let unused: Vec<_> =
+        locked.into_iter().filter(|(id, _)| table.mount_using(id.as_str()).is_none()).collect();
     if unused.is_empty() {
         return Ok(Vec::new());
     }

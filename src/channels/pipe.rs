@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn the_daemon_is_heard() {
-        let heard = |said: &str| read_outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
+        let heard =
+            |said: &str| read_outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
         assert_eq!(heard("progress scan 1\nready\n"), Some(Ok(())));
         assert_eq!(heard("progress scan 1\nprogress x\nnoise\n"), None);
         assert_eq!(heard("error: cannot open store /s: no\n"), Some(Err("cannot open store /s: no".into())));

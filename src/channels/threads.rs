@@ -18,7 +18,9 @@ const OWN_MOUNT_CALLERS: [&str; 3] = [LEAVE, SWEEP, CUT_OFF];
 
 /// Whether a thread of the daemon `pid` is blocked on the disk, as in a long sync.
 pub(crate) fn any_waits_for_disk(pid: u32) -> bool {
-    blocked_threads(pid).iter().any(|name| name != HELD_THREADS && !OWN_MOUNT_CALLERS.contains(&name.as_str()))
+    blocked_threads(pid)
+        .iter()
+        .any(|name| name != HELD_THREADS && !OWN_MOUNT_CALLERS.contains(&name.as_str()))
 }
 
 /// Whether a thread of the daemon `pid` is blocked in a call on that daemon's own mount.

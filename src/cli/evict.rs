@@ -66,7 +66,10 @@ mod tests {
 
     #[test]
     fn shares_are_percents_and_nothing() {
-        assert_eq!([parse_share("0").unwrap(), parse_share("0%").unwrap(), parse_share("50%").unwrap()], [0, 0, 50]);
+        assert_eq!(
+            [parse_share("0").unwrap(), parse_share("0%").unwrap(), parse_share("50%").unwrap()],
+            [0, 0, 50]
+        );
         assert_refused(parse_share("101"), "from 0 to 100");
         assert_refused(parse_share("half"), "from 0 to 100");
     }

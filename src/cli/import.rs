@@ -177,7 +177,11 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     drop(shown);
     let summary = imported?;
     closed?;
-    print(if args.json { format!("{}\n", to_json(args, &sources.top, &summary)) } else { human_readable(&summary) })?;
+    print(if args.json {
+        format!("{}\n", to_json(args, &sources.top, &summary))
+    } else {
+        human_readable(&summary)
+    })?;
     if summary.left() == 0 { Ok(()) } else { Err(Stop::Status(1)) }
 }
 

@@ -304,13 +304,15 @@ mod tests {
             ..args(Some("x"), Some("a"), false)
         };
         let last = |text: &str| Reply::<RemovalRequest>::parse(text).unwrap();
-        let said = unfinished_message(&last(r#"{"ok":true,"generation":7,"id":"x","state":"removing"}"#), &args);
+        let said =
+            unfinished_message(&last(r#"{"ok":true,"generation":7,"id":"x","state":"removing"}"#), &args);
         assert!(said.starts_with("request 7 (id x) is durable, and not complete after 2s"), "{said}");
         assert!(
             said.contains("fencefs requests /mnt/cache") && said.contains("fencefs retry /mnt/cache"),
             "{said}"
         );
-        let said = unfinished_message(&last(r#"{"ok":true,"generation":7,"id":null,"state":"failed"}"#), &args);
+        let said =
+            unfinished_message(&last(r#"{"ok":true,"generation":7,"id":null,"state":"failed"}"#), &args);
         assert!(said.starts_with("request 7 is durable"), "{said}");
     }
 

@@ -104,7 +104,8 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
 pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
-    let awaited = args.first().filter(|_| waits).and_then(|place| fencefs_mount_at(&mounts, Path::new(place)).ok());
+    let awaited =
+        args.first().filter(|_| waits).and_then(|place| fencefs_mount_at(&mounts, Path::new(place)).ok());
     let processes = awaited.map(processes_of).unwrap_or_default();
     let mut umount = Command::new("/bin/umount");
     // The path is canonical already. But umount(8) drops its privileges if another user than root passes that option.
@@ -317,9 +318,14 @@ mod tests {
     #[test]
     fn only_our_mounts_are_unmounted() {
         let mounts = mountinfo::read().unwrap();
-        assert!(fencefs_mount_at(&mounts, Path::new("/proc")).unwrap_err().to_string().contains("not fencefs"));
         assert!(
-            fencefs_mount_at(&mounts, Path::new("/no/mount")).unwrap_err().to_string().contains("nothing is mounted")
+            fencefs_mount_at(&mounts, Path::new("/proc")).unwrap_err().to_string().contains("not fencefs")
+        );
+        assert!(
+            fencefs_mount_at(&mounts, Path::new("/no/mount"))
+                .unwrap_err()
+                .to_string()
+                .contains("nothing is mounted")
         );
     }
 

@@ -114,7 +114,9 @@ impl TenantsFile {
 }
 
 /// A table's entries in the file's order: the key's position, the key and the value.
-fn entries_in_file_order<'a>(table: &'a DeTable<'a>) -> Vec<(Range<usize>, &'a str, &'a Spanned<DeValue<'a>>)> {
+fn entries_in_file_order<'a>(
+    table: &'a DeTable<'a>,
+) -> Vec<(Range<usize>, &'a str, &'a Spanned<DeValue<'a>>)> {
     let mut entries: Vec<_> =
         table.iter().map(|(key, value)| (key.span(), &**key.get_ref(), value)).collect();
     entries.sort_by_key(|(span, ..)| span.start);

@@ -3,7 +3,7 @@
 //! A removal clears a *scope*, which is one tenant or all tenants. It takes these steps:
 //!
 //! 1. **Record.** The host that is asked writes the request durably to the ledger (`Removals::submit`).
-//! 2. **Accept.** Each host closes the *fence* of every tenant in the scope, which hides its keys and blocks its writers.
+//! 2. **Accept.** Each host closes the *fence* of each tenant in the scope. That hides its keys, and stops its writes.
 //!    The asked host answers the caller only then. The other hosts of a fleet accept when they see the request.
 //! 3. **Apply.** `Removing::remove` waits for the changes under way, moves the scope's files to the trash, deletes them,
 //!    verifies the result and syncs. A *logical* removal, unlike a *physical* one, empties the trash later.
@@ -48,7 +48,7 @@ pub(super) struct Agent {
     /// `None` outside a fleet.
     membership: Option<Membership>,
     store: Arc<Store>,
-    work: Mutex<Work>,
+    work: Mutex<AgentState>,
     changed: Condvar,
     /// The error of the last read of the ledger, if it failed, and since when such reads fail.
     ledger_trouble: Lasting,
@@ -59,7 +59,7 @@ pub(super) struct Agent {
 }
 
 #[derive(Debug, Default)]
-struct Work {
+struct AgentState {
     woken: bool,
     stop: bool,
     ended: bool,
@@ -124,7 +124,7 @@ impl Pause {
     }
 }
 
-impl Work {
+impl AgentState {
     /// Returns the pending removals whose attempt can start now. A global removal waits for the attempts under way, and all
     /// others wait for it: it also covers the older requests, and the newer ones must follow it.
     fn startable(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
@@ -203,7 +203,7 @@ impl Agent {
         };
         let needs_recount = open.is_none();
         let open = open.unwrap_or_default();
-        let mut work = Work {
+        let mut work = AgentState {
             woken: true,
             may_have_trash: true,
             opened: acked,
@@ -211,7 +211,7 @@ impl Agent {
             needs_recount,
             reported_highest,
             highest_seen: highest.unwrap_or(Generation(0)),
-            ..Work::default()
+            ..AgentState::default()
         };
         work.forget_opened(store.storage().baseline().generation);
         let agent = Arc::new(Agent {
@@ -332,11 +332,11 @@ impl Agent {
 
     /// Whether this request's scope is still closed on this host. If so, the request is not finished here, even if every
     /// store has acknowledged it.
-    pub(super) fn holds(&self, scope: &Scope, generation: Generation) -> bool {
+    pub(super) fn keeps_closed(&self, scope: &Scope, generation: Generation) -> bool {
         self.is_kept_closed(&self.work.lock(), scope, generation)
     }
 
-    fn is_kept_closed(&self, work: &Work, scope: &Scope, generation: Generation) -> bool {
+    fn is_kept_closed(&self, work: &AgentState, scope: &Scope, generation: Generation) -> bool {
         let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.removing().scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
@@ -401,7 +401,7 @@ impl Agent {
             Some(membership) => membership.standing()?,
             None => self.ledger.standing(self.store.storage().identity())?,
         };
-        self.store.storage().add_missed(&mut standing);
+        self.store.storage().add_missed_removals(&mut standing);
         Ok(standing)
     }
 
@@ -547,12 +547,14 @@ impl Agent {
     /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
     /// the answer is used only if the list has not changed in that time.
     fn recount(&self) -> Result<()> {
-        let before = Some(self.work.lock()).filter(|work| work.needs_recount).map(|work| work.unfinished_version);
+        let before =
+            Some(self.work.lock()).filter(|work| work.needs_recount).map(|work| work.unfinished_version);
         let Some(before) = before else { return Ok(()) };
         let mut open = self.ledger.unfinished()?;
         let mut work = self.work.lock();
         if work.unfinished_version == before {
-            let still_closed = work.unfinished.iter().filter(|(g, scope)| self.is_kept_closed(&work, scope, **g));
+            let still_closed =
+                work.unfinished.iter().filter(|(g, scope)| self.is_kept_closed(&work, scope, **g));
             open.extend(still_closed.map(|(g, scope)| (*g, scope.clone())));
             work.recount(open);
         } else {
@@ -693,7 +695,7 @@ impl Agent {
 impl Agent {
     /// The number of rows in the agent's tables, or `None` while it drops some. A new field must be named here.
     pub(super) fn rows(&self) -> Option<usize> {
-        let Work {
+        let AgentState {
             running,
             failed,
             opened,
@@ -749,7 +751,7 @@ mod tests {
     fn a_failed_removal_waits_longer_each_time_and_holds_up_no_other() {
         let a = pending("a");
         let b = pending("b");
-        let mut work = Work::default();
+        let mut work = AgentState::default();
         let mut pauses = Vec::new();
         for _ in 0..3 {
             let pause = Pause::after(work.failed.get(&a.scope).copied());
@@ -769,9 +771,9 @@ mod tests {
     fn a_ledger_that_answers_again_ends_the_pauses() {
         let a = pending("a");
         let long = Pause { failures: 9, until: Instant::now() + limits::LAST_RETRY };
-        let mut work = Work { reported_highest: Some(Generation(1)), ..Work::default() };
+        let mut work = AgentState { reported_highest: Some(Generation(1)), ..AgentState::default() };
         work.failed.insert(a.scope.clone(), long);
-        let startable = |work: &Work| work.startable(std::slice::from_ref(&a), Instant::now()).len();
+        let startable = |work: &AgentState| work.startable(std::slice::from_ref(&a), Instant::now()).len();
         work.note_answer(Generation(1));
         assert_eq!(startable(&work), 0, "it answered before as well");
         work.reported_highest = None;
@@ -782,7 +784,7 @@ mod tests {
     #[test]
     fn an_attempt_under_way_is_neither_repeated_nor_looked_for() {
         let a = pending("a");
-        let mut work = Work::default();
+        let mut work = AgentState::default();
         work.failed.insert(a.scope.clone(), Pause { failures: 1, until: Instant::now() });
         let looked = Instant::now();
         let alone = std::slice::from_ref(&a);
@@ -797,7 +799,7 @@ mod tests {
         let a = pending("a");
         let b = pending("b");
         let all = Pending { scope: Scope::Global, generation: Generation(2), mode: Mode::Physical };
-        let mut work = Work::default();
+        let mut work = AgentState::default();
         let now = Instant::now();
         work.running.insert(a.scope.clone(), a.generation);
         assert_eq!(work.startable(&[all.clone(), b.clone()], now), []);

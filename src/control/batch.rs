@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::command::{Command, Line, ends_in_open_wait, newlines, numbered_lines, parse_line};
+use super::command::{Command, Line, count_newlines, ends_in_unterminated_wait, numbered_lines, parse_line};
 use super::execute::execute_line;
 use super::permission::{Requester, Restrictions};
 use super::removals::Removals;
@@ -61,9 +61,9 @@ impl Batch {
     ) -> Result<Option<RemovalWait>> {
         let text = self.text.clone();
         let mut lines = numbered_lines(&text).map_err(|(number, e)| self.fail(number, e, Map::new()))?;
-        if ends_in_open_wait(&text) {
+        if ends_in_unterminated_wait(&text) {
             let why = "a line with wait must have its newline in the same write; no line of this write was carried out";
-            return Err(self.fail(newlines(&text) + 1, invalid(why), Map::new()));
+            return Err(self.fail(count_newlines(&text) + 1, invalid(why), Map::new()));
         }
         lines.retain(|(number, _)| *number > self.line);
         if self.line > 0 && lines.is_empty() {

@@ -225,7 +225,7 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
         let at = e.valid_up_to();
         let advice = if written.contains(&0) { " (it looks like UTF-16: write UTF-8)" } else { "" };
         let why = format!("commands must be UTF-8 text, and byte {at} of this write is not UTF-8{advice}");
-        (newlines(&written[..at]) + 1, invalid(why))
+        (count_newlines(&written[..at]) + 1, invalid(why))
     })?;
     let mut lines = Vec::new();
     for (number, line) in (1..).zip(text.split('\n')) {
@@ -241,7 +241,7 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
 
 /// Whether a text ends in a line that has the word `wait` and no newline. Its write must fail: the line would
 /// only run at the close, and a shell would take the success of the write for the acknowledgement.
-pub(crate) fn ends_in_open_wait(written: &[u8]) -> bool {
+pub(crate) fn ends_in_unterminated_wait(written: &[u8]) -> bool {
     let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
     // A no-break space counts too, so that the write and not the close reports it.
     let mut words = strip_bom_and_cr(&last).split_whitespace();
@@ -249,7 +249,7 @@ pub(crate) fn ends_in_open_wait(written: &[u8]) -> bool {
 }
 
 /// Counts the newlines in `text`.
-pub(crate) fn newlines(text: &[u8]) -> usize {
+pub(crate) fn count_newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
 }
 
@@ -293,7 +293,11 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
             if let Some(Ok(DiskAmount::Percent(percent))) = words.get("bytes").map(parse_disk_amount) {
                 let is_of_store =
                     ["tenant", "reserve", "ttl", "evict"].iter().all(|w| words.get(w).is_none());
-                return if is_of_store { Ok(Line::QuotaShare(percent)) } else { Err(tenant_percentage_error()) };
+                return if is_of_store {
+                    Ok(Line::QuotaShare(percent))
+                } else {
+                    Err(tenant_percentage_error())
+                };
             }
             let value = |name| words.get(name).map(quota_value).transpose();
             let bytes = value("bytes")?;
@@ -307,18 +311,22 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
         "prefetch" => {
             prefetch(words.allow_only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
         }
-        "epoch" => {
-            Ok(Command::Epoch { tenant: tenant(words.allow_only(&["tenant"])?.with_own_tenant(own).required("tenant")?)? })
-        }
+        "epoch" => Ok(Command::Epoch {
+            tenant: tenant(words.allow_only(&["tenant"])?.with_own_tenant(own).required("tenant")?)?,
+        }),
         "remove-all" => {
-            return remove_all(&words.allow_only(&["scope", "tenant", "mode", "id", "wait"])?.with_own_tenant(own));
+            return remove_all(
+                &words.allow_only(&["scope", "tenant", "mode", "id", "wait"])?.with_own_tenant(own),
+            );
         }
         "query" => query(&words.allow_only(&["generation", "id"])?),
         "retry" => {
             let words = words.allow_only(&["generation"])?;
             Ok(Command::Retry { generation: words.get("generation").map(generation).transpose()? })
         }
-        "poll" => Ok(Command::Poll { storage: words.allow_only(&["storage"])?.required("storage")?.to_owned() }),
+        "poll" => {
+            Ok(Command::Poll { storage: words.allow_only(&["storage"])?.required("storage")?.to_owned() })
+        }
         "forget" => {
             let words = words.allow_only(&["storage", "force"])?;
             let forced = match words.get("force") {

@@ -10,7 +10,7 @@ use super::permission::{self, Requester};
 use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts, members};
-use super::stand_in::{self, Asked, Subject, Treatment};
+use super::stand_in::{self, RequestKind, Subject, Treatment};
 use super::wait::{RemovalWait, query_reply};
 use crate::config::{DiskAmount, TenantEviction};
 use crate::error::{Error, Kind, Result, invalid};
@@ -131,7 +131,7 @@ pub(crate) fn execute_line(
 pub(super) fn admit_in_stand_in(store: &Store, asker: &Requester, line: &Line) -> Result<Treatment> {
     let names_tenant = matches!(line, Line::Command(Command::Quota { tenant: Some(_), .. }));
     let subject = if names_tenant || asker.tenant.is_some() { Subject::Directory } else { Subject::Other };
-    match stand_in::treatment(store.disk(), Asked::Control(line), subject) {
+    match stand_in::treatment(store.disk(), RequestKind::Control(line), subject) {
         served @ (Treatment::Serve | Treatment::Warn) => Ok(served),
         Treatment::Wait | Treatment::Refuse | Treatment::Fail => Err(stand_in::needs_store(store)),
     }

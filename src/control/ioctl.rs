@@ -9,7 +9,7 @@ mod header_tests;
 use rustix::ioctl::{Opcode, opcode};
 
 use super::command::{Command, Line};
-use super::execute::{query, remove_all, admit_in_stand_in};
+use super::execute::{admit_in_stand_in, query, remove_all};
 use super::ioctl_argument::{VERSION, long_word, word};
 use super::permission::{Requester, Restrictions};
 use super::removals::Removals;

@@ -22,7 +22,7 @@ use crate::ledger::Request;
 use crate::scope::Scope;
 
 /// The members of a reply that say what a request has left. A `viewer` learns only of its own files.
-pub(crate) fn of(
+pub(crate) fn reply_members(
     removals: &Removals,
     request: &Request,
     viewer: Option<&Tenant>,

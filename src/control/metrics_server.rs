@@ -117,7 +117,11 @@ impl Drop for Scrapes {
     }
 }
 
-fn accept(listener: &TcpListener, is_stopped: &AtomicBool, text: &impl Fn(&MetricsRequest) -> Option<String>) {
+fn accept(
+    listener: &TcpListener,
+    is_stopped: &AtomicBool,
+    text: &impl Fn(&MetricsRequest) -> Option<String>,
+) {
     loop {
         let accepted = listener.accept();
         if is_stopped.load(Ordering::SeqCst) {
@@ -180,7 +184,9 @@ fn parse_request(request: &[u8]) -> Result<MetricsRequest, Reply<'static>> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let after_probation = query == "after-probation";
     match method {
-        "GET" | "HEAD" if path == "/metrics" => Ok(MetricsRequest { head_only: method == "HEAD", after_probation }),
+        "GET" | "HEAD" if path == "/metrics" => {
+            Ok(MetricsRequest { head_only: method == "HEAD", after_probation })
+        }
         "GET" | "HEAD" => Err(NOT_FOUND),
         _ => Err(METHOD_NOT_ALLOWED),
     }

@@ -113,7 +113,7 @@ impl Restrictions {
         if self.is_read_only && !matches!(line, Line::Command(Command::Query { .. })) {
             return Err(read_only());
         }
-        if self.is_confined { must_be_owners(line) } else { Ok(()) }
+        if self.is_confined { require_owner_command(line) } else { Ok(()) }
     }
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn read_only() -> Error {
 }
 
 /// Refuses the commands that need an administrator, and admits those that a tenant's owner may send.
-fn must_be_owners(line: &Line) -> Result<()> {
+fn require_owner_command(line: &Line) -> Result<()> {
     let is_owners = matches!(
         line,
         Line::AwaitedRemoval { .. }

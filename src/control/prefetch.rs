@@ -93,8 +93,12 @@ impl Prefetcher {
             burst_began: now,
             buffer: vec![0; READ_BYTES as usize],
         };
-        *self.tenant.lock() =
-            store.records().tenant_epoch_of(at).ok().filter(|_| at != ROOT).map(|home| home.tenant.clone());
+        *self.tenant.lock() = store
+            .records()
+            .tenant_epoch_of(at)
+            .ok()
+            .filter(|_| at != ROOT)
+            .map(|tenant_epoch| tenant_epoch.tenant.clone());
         // Keep the progress locked until it is reset, so that the new thread cannot see the counts of the previous run.
         let mut progress = self.progress.lock();
         let spawned =

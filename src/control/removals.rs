@@ -96,7 +96,7 @@ impl Removals {
         prepare: impl FnOnce(&Arc<Store>, &dyn Fn()) -> Result<()>,
     ) -> Result<Arc<Removals>> {
         let is_in_fleet = matches!(coordinator, Coordinator::Etcd(_));
-        let of_fleet = |e: Error| if is_in_fleet && !e.is_of_disk() { e.of_coordinator() } else { e };
+        let of_fleet = |e: Error| if is_in_fleet && !e.is_of_disk() { e.blame_coordinator() } else { e };
         let membership = match coordinator {
             Coordinator::Local => None,
             Coordinator::Etcd(settings) => {
@@ -119,7 +119,8 @@ impl Removals {
         .map_err(of_fleet)?;
         // The pending scopes must be closed before programs see the mount, so the start waits for this answer.
         let mut standing =
-            ask_until_reachable(&*ledger, progress, |_| ledger.standing(root.storage().identity())).map_err(of_fleet)?;
+            ask_until_reachable(&*ledger, progress, |_| ledger.standing(root.storage().identity()))
+                .map_err(of_fleet)?;
         root.storage().require_no_loss(&*ledger, &standing).map_err(of_fleet)?;
         if let Some(fleet) = &fleet {
             root.storage().note_removals_before_joining(fleet.take_removals_before_joining());
@@ -270,7 +271,7 @@ impl Removals {
         {
             return match &self.fleet {
                 Some(fleet)
-                    if fleet.may_have_tenant_elsewhere(self.store.storage().identity(), tenant)? =>
+                    if fleet.may_another_member_have_tenant(self.store.storage().identity(), tenant)? =>
                 {
                     Ok(())
                 }
@@ -406,7 +407,7 @@ impl Removals {
     /// Whether this store has finished a request: it has acknowledged it, and has opened its scope again.
     pub fn is_over_here(&self, request: &Request) -> bool {
         let own = self.store.storage().identity();
-        !self.agent.holds(&request.scope, request.generation)
+        !self.agent.keeps_closed(&request.scope, request.generation)
             && (request.state == RequestState::Complete || request.acked.contains(&own))
     }
 
@@ -458,7 +459,7 @@ impl Removals {
     /// Refines the state that the ledger has for a request with this store's own progress, which the ledger does not know.
     fn as_of_now(&self, mut request: Request) -> Request {
         if request.state == RequestState::Complete {
-            if !self.agent.holds(&request.scope, request.generation) {
+            if !self.agent.keeps_closed(&request.scope, request.generation) {
                 return request;
             }
             (request.state, request.completed_ms) = (RequestState::Applied, None);

@@ -297,11 +297,11 @@ fn utc(ms: u64) -> String {
 /// # Errors
 /// The ledger's error, if it cannot list the fleet's stores.
 pub fn named(removals: &Removals, requests: &[Request]) -> Result<Vec<Map<String, Value>>> {
-    Ok(each_named(removals, requests)?.collect())
+    Ok(each_with_awaited_hosts(removals, requests)?.collect())
 }
 
 /// Like [`named`], but makes one object at a time, since an object takes ten times the memory of its text.
-pub(crate) fn each_named<'a>(
+pub(crate) fn each_with_awaited_hosts<'a>(
     removals: &Removals,
     requests: &'a [Request],
 ) -> Result<impl Iterator<Item = Map<String, Value>> + use<'a>> {

@@ -77,7 +77,8 @@ impl RequestTimes {
         let help = "Time from the arrival of a request at the daemon to its answer, by operation.";
         let mut family = metrics.histograms("fencefs_request_duration_seconds", help);
         for (name, histogram) in NAMES.into_iter().zip(&self.0) {
-            let bounds = BUCKET_BOUNDS_MICROS.into_iter().map(|bound| bound as f64 / 1e6).chain([f64::INFINITY]);
+            let bounds =
+                BUCKET_BOUNDS_MICROS.into_iter().map(|bound| bound as f64 / 1e6).chain([f64::INFINITY]);
             let counts = histogram.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
             let seconds = histogram.nanoseconds.load(Ordering::Relaxed) as f64 / 1e9;
             family.histogram(("operation", name), bounds.zip(counts), seconds);

@@ -42,7 +42,7 @@ use crate::store::{StandInCause, Store};
 
 /// A FUSE request or a control command.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Asked<'a> {
+pub(crate) enum RequestKind<'a> {
     Access,
     /// SETXATTR or REMOVEXATTR.
     ChangeXattr(Attribute),
@@ -127,7 +127,7 @@ pub(crate) enum Treatment {
 }
 
 /// Looks a request up in the table. A real store serves everything.
-pub(crate) fn treatment(disk: &Disk, asked: Asked<'_>, subject: Subject) -> Treatment {
+pub(crate) fn treatment(disk: &Disk, asked: RequestKind<'_>, subject: Subject) -> Treatment {
     let drive = disk.missing_drive();
     let (in_scan, without_drive) = row(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
     match drive {
@@ -138,8 +138,8 @@ pub(crate) fn treatment(disk: &Disk, asked: Asked<'_>, subject: Subject) -> Trea
 }
 
 /// Returns the treatment while the store is being opened, and that without a drive. No row has a wildcard for the request.
-fn row(asked: Asked<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Treatment) {
-    use Asked::*;
+fn row(asked: RequestKind<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Treatment) {
+    use RequestKind::*;
     use Subject::*;
     use Treatment::*;
     let with_epochs = if knows_epochs { Serve } else { Fail };

@@ -24,7 +24,7 @@ pub(super) fn query_reply(
 ) -> Result<Map<String, Value>> {
     let mut reply = report::named(removals, std::slice::from_ref(request))?.remove(0);
     reply.extend(removals.done_here(request));
-    reply.extend(leftovers::of(removals, request, viewer)?);
+    reply.extend(leftovers::reply_members(removals, request, viewer)?);
     Ok(reply)
 }
 

@@ -439,7 +439,8 @@ impl<R: Read> Reader<R> {
         let mut piece = Piece { bytes: Vec::new(), entries, directories: self.directories.clone() };
         for _ in 0..entries {
             let skim = |rest: &mut &[u8]| {
-                decode_fields(rest, &mut self.directories).map(|entry| (entry.parent, entry.directory.is_some()))
+                decode_fields(rest, &mut self.directories)
+                    .map(|entry| (entry.parent, entry.directory.is_some()))
             };
             let ((parent, is_dir), bytes) = self.window.item(skim)?;
             piece.bytes.extend_from_slice(bytes);
@@ -452,7 +453,11 @@ impl<R: Read> Reader<R> {
     /// Checks that the right checksum follows the last entry, and nothing else.
     pub(crate) fn end(mut self) -> Result<()> {
         self.window.slide()?;
-        if self.window.bytes == self.window.sum.end() { Ok(()) } else { Err(corrupt("its checksum is wrong")) }
+        if self.window.bytes == self.window.sum.end() {
+            Ok(())
+        } else {
+            Err(corrupt("its checksum is wrong"))
+        }
     }
 }
 

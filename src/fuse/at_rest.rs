@@ -132,7 +132,10 @@ fn sleeping_threads() -> Option<BTreeMap<OsString, u64>> {
         }
         // A thread in nanosleep has more work to do after its pause. An idle thread sleeps in another kernel function.
         let function = std::fs::read_to_string(thread.path().join("wchan")).unwrap_or_default();
-        if TEMPORARY_THREADS.contains(&name) || !field("State:")?.starts_with('S') || function.contains("nanosleep") {
+        if TEMPORARY_THREADS.contains(&name)
+            || !field("State:")?.starts_with('S')
+            || function.contains("nanosleep")
+        {
             return None;
         }
         sleeps.insert(thread.file_name(), count);

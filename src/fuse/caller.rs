@@ -9,7 +9,7 @@ use lru::LruCache;
 use super::writes::ticket::{Arrival, Call};
 use crate::config::limits;
 use crate::os::idmap::{self, Container, UNKNOWN_ID};
-use crate::os::process::{self, Closer, Process, Statm, ThreadInfo};
+use crate::os::process::{self, ClosingThread, Process, Statm, ThreadInfo};
 use crate::store::Opener;
 use crate::sync::Mutex;
 
@@ -126,11 +126,11 @@ impl Processes {
     }
 
     /// The state of a caller that closes a written file. Its `statm` stays open for its next close.
-    pub(crate) fn closer(&self, who: Caller) -> Closer {
+    pub(crate) fn closer(&self, who: Caller) -> ClosingThread {
         let read = |statm: Statm| Some((statm.closer()?, statm));
         let kept = self.writers.lock().pop(&who.tid);
         let Some((closer, statm)) = kept.and_then(read).or_else(|| read(Statm::open(who.tid)?)) else {
-            return Closer::unknown(who.tid);
+            return ClosingThread::unknown(who.tid);
         };
         let _oldest = self.writers.lock().push(who.tid, statm);
         closer
@@ -161,7 +161,8 @@ impl Processes {
 
     fn read(&self, who: Caller) -> CachedThread {
         let info = ThreadInfo::of(who.tid);
-        let thread = CachedThread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None };
+        let thread =
+            CachedThread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None };
         self.remember(who, thread)
     }
 
@@ -180,8 +181,10 @@ mod tests {
         let processes = Processes::default();
         let me = Caller::new(0, 0, std::process::id());
         let info = ThreadInfo::of(process::parent(me.tid).unwrap());
-        processes
-            .remember(me, CachedThread { info, since: Instant::now(), request: 1, ancestors: None, uid: None });
+        processes.remember(
+            me,
+            CachedThread { info, since: Instant::now(), request: 1, ancestors: None, uid: None },
+        );
         assert_eq!(processes.of(Caller { request: 2, ..me }).pid, me.tid);
     }
 

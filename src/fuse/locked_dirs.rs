@@ -37,7 +37,7 @@ pub(super) const RETRY_LIFE: Duration = Duration::from_secs(5);
 
 /// A request for which the kernel has locked directories.
 #[derive(Clone, Copy)]
-pub(super) struct Locked {
+pub(super) struct LockedRequest {
     pub(super) who: Caller,
     /// The locked directories: the same one twice, or the two of a rename.
     pub(super) dirs: [INodeNo; 2],
@@ -53,7 +53,7 @@ pub(super) enum Obstacle {
     Backlog(Backlog),
 }
 
-pub(super) enum Stage {
+pub(super) enum RetryStage {
     Sent(Obstacle),
     /// The request got ESTALE because of a hand-over, and its retry will wait at the gate.
     SentFromGate,
@@ -63,16 +63,16 @@ pub(super) enum Stage {
     Walking,
 }
 
-impl Stage {
+impl RetryStage {
     /// Whether the first request of the retry has yet to come.
     pub(super) fn is_sent(&self) -> bool {
-        matches!(self, Stage::Sent(_) | Stage::SentFromGate)
+        matches!(self, RetryStage::Sent(_) | RetryStage::SentFromGate)
     }
 }
 
 pub(super) struct Retry {
-    pub(super) locked: Locked,
-    pub(super) stage: Stage,
+    pub(super) locked: LockedRequest,
+    pub(super) stage: RetryStage,
     until: Instant,
 }
 
@@ -108,7 +108,7 @@ impl LockedDirs {
         change(&mut retries)
     }
 
-    pub(super) fn expect(&self, locked: Locked, stage: Stage) {
+    pub(super) fn expect(&self, locked: LockedRequest, stage: RetryStage) {
         let mut retries = self.retries.lock();
         retries.insert(locked.who.tid, Retry { locked, stage, until: Instant::now() + RETRY_LIFE });
         self.has_retries.store(true, Ordering::Release);

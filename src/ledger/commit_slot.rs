@@ -23,7 +23,8 @@ pub(super) fn follow_newest(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS] & SECOND_IS_PRIMARY);
     let named = slot(header, primary);
     let other = slot(header, primary ^ 1);
-    if has_valid_checksum(named) && has_valid_checksum(other) && transaction_id(other) > transaction_id(named) {
+    if has_valid_checksum(named) && has_valid_checksum(other) && transaction_id(other) > transaction_id(named)
+    {
         header[FLAGS] &= !TWO_PHASE_COMMIT;
     }
 }

@@ -140,7 +140,10 @@ impl Database {
 
     /// Runs `work` in a write transaction, and commits its changes durably, in two phases. If `work` fails, nothing is
     /// committed. If the commit itself fails, the changes may or may not be on the disk.
-    pub(super) fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<WriteOutcome<T>>) -> Result<T> {
+    pub(super) fn write<T>(
+        &self,
+        work: impl FnOnce(&WriteTransaction) -> Result<WriteOutcome<T>>,
+    ) -> Result<T> {
         self.require_in_place()?;
         let value = self.transact(begin, |tx| match work(&tx)? {
             WriteOutcome::Changed(value) => {
@@ -164,7 +167,9 @@ impl Database {
         match (self.source)().and_then(|file| device_and_inode_of(&file)) {
             Ok(named) if opened.is_none_or(|opened| opened == named) => Ok(()),
             Ok(_) => Err(self.replaced_error("another file has replaced it")),
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Corrupt) => Err(self.replaced_error("it is gone")),
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Corrupt) => {
+                Err(self.replaced_error("it is gone"))
+            }
             Err(e) => Err(e),
         }
     }

@@ -39,7 +39,7 @@ impl StorageFile {
         }
         self.drop_applied_requests(standing.baseline)?;
         self.acknowledge_dropped(ledger, standing);
-        self.add_missed(standing);
+        self.add_missed_removals(standing);
         self.note_asked(standing)?;
         Ok(is_new)
     }
@@ -86,7 +86,7 @@ impl StorageFile {
     }
 
     /// Adds to `standing.pending` the removals that this disk has recorded but not applied, and the ledger has dropped.
-    pub(crate) fn add_missed(&self, standing: &mut StorageProgress) {
+    pub(crate) fn add_missed_removals(&self, standing: &mut StorageProgress) {
         for (scope, (generation, mark)) in self.last_requests().iter() {
             let is_pending = |pending: &Pending| pending.scope == *scope && pending.generation >= *generation;
             if (*generation <= standing.baseline || *mark == MISSED_MARK)

@@ -11,7 +11,8 @@ pub(super) fn corrupt(what: impl Into<String>) -> Error {
 }
 
 /// The message that all other transactions fail with after one has had an I/O error.
-const EARLIER_IO_ERROR: &str = "the ledger's file had an I/O error a moment ago, and is reopened at its next use";
+const EARLIER_IO_ERROR: &str =
+    "the ledger's file had an I/O error a moment ago, and is reopened at its next use";
 
 /// Whether a transaction has failed only because another transaction had an I/O error.
 pub(super) fn is_caused_by_earlier_error(e: &Error) -> bool {

@@ -34,8 +34,9 @@ impl StorageFile {
             let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED_MARK);
             now.insert(pending.scope.clone(), (pending.generation, mark));
         }
-        let is_known =
-            |(scope, request): (&Scope, &(Generation, Uuid))| self.last_requests().get(scope) == Some(request);
+        let is_known = |(scope, request): (&Scope, &(Generation, Uuid))| {
+            self.last_requests().get(scope) == Some(request)
+        };
         if now.iter().all(is_known) || !self.is_bound()? {
             return Ok(());
         }
@@ -61,8 +62,11 @@ impl StorageFile {
 
     /// The generation of the last recorded request of the fleet for each scope. `None` if the storage's ledger is local.
     pub fn asked_elsewhere(&self) -> Result<Option<Vec<(Scope, Generation)>>> {
-        let asked =
-            self.last_requests().iter().map(|(scope, (generation, _))| (scope.clone(), *generation)).collect();
+        let asked = self
+            .last_requests()
+            .iter()
+            .map(|(scope, (generation, _))| (scope.clone(), *generation))
+            .collect();
         Ok(self.is_bound()?.then_some(asked))
     }
 
@@ -73,7 +77,9 @@ impl StorageFile {
     pub fn require_no_loss(&self, ledger: &dyn Ledger, standing: &StorageProgress) -> Result<()> {
         let asked = self.last_requests().clone();
         for (scope, (generation, mark)) in asked {
-            if standing.acked.covers(&scope, generation) || generation <= standing.baseline || mark == MISSED_MARK
+            if standing.acked.covers(&scope, generation)
+                || generation <= standing.baseline
+                || mark == MISSED_MARK
             {
                 continue;
             }

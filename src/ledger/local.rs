@@ -87,8 +87,8 @@ impl Ledger for LocalLedger {
         rules::check_id(id)?;
         let submitted = self.database.write(|tx| {
             if let Some(id) = id {
-                let tables =
-                    [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID].map(|table| tx.open_table(table));
+                let tables = [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID]
+                    .map(|table| tx.open_table(table));
                 if let Some(request) = request_by_id(&tx.open_table(tables::IDS)?, tables, id)? {
                     return Ok(WriteOutcome::Unchanged(rules::answered(request, scope, mode)?));
                 }
@@ -176,8 +176,8 @@ impl Ledger for LocalLedger {
     fn request(&self, name: &RequestName) -> Result<Request> {
         self.database.read(|tx| match name {
             RequestName::Id(id) => {
-                let tables =
-                    [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID].map(|table| tx.open_table(table));
+                let tables = [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID]
+                    .map(|table| tx.open_table(table));
                 request_by_id(&tx.open_table(tables::IDS)?, tables, id)?.ok_or_else(|| rules::no_such_id(id))
             }
             RequestName::Generation(generation) => {

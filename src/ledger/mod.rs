@@ -10,7 +10,7 @@
 //! A removal takes these steps. The daemon's *agent* (`control/agent.rs`) drives steps 2 to 6 on each target.
 //!
 //! 1. [`Ledger::submit`] records the request durably, before the caller gets an answer.
-//! 2. The store closes the scope's *fences*, which hide its keys and make its writers wait.
+//! 2. The store closes the scope's *fences*, which hide its keys, cancel its unfinished writes and make new writers wait.
 //! 3. The store deletes the old values (a logical removal only moves them to the trash), and syncs its disk.
 //! 4. [`StorageFile::mark`] writes the *marker*, a durable note in the store's own file that it has applied the request.
 //! 5. [`Ledger::ack`] raises the storage's watermark. This also acknowledges the earlier requests within the scope.

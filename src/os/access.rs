@@ -116,8 +116,10 @@ impl Credentials {
 
     /// Whether the caller has all permissions in `wants`. With unknown groups, members and non-members must both have them.
     pub fn may(&self, wants: u32, guard: Guard<'_>) -> bool {
-        self.mode_allows(wants, guard, false) && (self.groups.is_some() || self.mode_allows(wants, guard, true))
-            || self.capability_overrides(wants, guard.mode) && self.capabilities_apply_to(guard.uid, Some(guard.gid))
+        self.mode_allows(wants, guard, false)
+            && (self.groups.is_some() || self.mode_allows(wants, guard, true))
+            || self.capability_overrides(wants, guard.mode)
+                && self.capabilities_apply_to(guard.uid, Some(guard.gid))
     }
 
     fn mode_allows(&self, wants: u32, Guard { mode, uid, gid, acl }: Guard<'_>, if_unknown: bool) -> bool {
@@ -139,7 +141,8 @@ impl Credentials {
         let is_directory = mode & libc::S_IFMT == libc::S_IFDIR;
         let runs_nothing = is_directory || wants & SEARCH == 0 || mode & 0o111 != 0;
         let only_looks = if is_directory { wants & WRITE == 0 } else { wants == READ };
-        (self.has_capability(CAP_DAC_OVERRIDE) && runs_nothing) || (self.has_capability(CAP_DAC_READ_SEARCH) && only_looks)
+        (self.has_capability(CAP_DAC_OVERRIDE) && runs_nothing)
+            || (self.has_capability(CAP_DAC_READ_SEARCH) && only_looks)
     }
 
     /// Whether a directory's sticky bit lets the caller delete or replace an entry that belongs to `owner`.

@@ -95,18 +95,18 @@ impl Number {
     ///
     /// Afterwards the thread must not use or drop any other descriptor. That holds after an error too, so it must then end.
     pub fn part_from_process(self) -> Result<()> {
-        self.part_keeping(self)
+        self.unshare_keeping(self)
     }
 
     /// Like [`Number::part_from_process`], but the thread also keeps its copy of the descriptor `other`.
-    pub(crate) fn part_keeping(self, other: Number) -> Result<()> {
+    pub(crate) fn unshare_keeping(self, other: Number) -> Result<()> {
         unshare_descriptors()?;
         self.becomes(self.clone_connection()?.as_fd())?;
         close_all_but(self.0.min(other.0), self.0.max(other.0))
     }
 
     /// Like [`Number::part_from_process`], but the thread keeps only its copy of this descriptor, and no connection.
-    pub(crate) fn part_keeping_only(self) -> Result<()> {
+    pub(crate) fn unshare_keeping_only(self) -> Result<()> {
         unshare_descriptors()?;
         close_all_but(self.0, self.0)
     }

@@ -222,8 +222,13 @@ impl Dir {
     }
 
     /// [`Dir::stat`] and [`Dir::keep_open`] with one lookup of the name.
-    pub(crate) fn stat_and_hold(&self, name: impl AsRef<[u8]>) -> Result<Option<(Attr, Option<OwnedFd>)>> {
-        let Some(kept_open) = self.keep_open(&name) else { return Ok(self.stat(name)?.map(|attr| (attr, None))) };
+    pub(crate) fn stat_and_keep_open(
+        &self,
+        name: impl AsRef<[u8]>,
+    ) -> Result<Option<(Attr, Option<OwnedFd>)>> {
+        let Some(kept_open) = self.keep_open(&name) else {
+            return Ok(self.stat(name)?.map(|attr| (attr, None)));
+        };
         call!("stat");
         Ok(Some((super::file::fstat(&kept_open)?, Some(kept_open))))
     }

@@ -31,12 +31,12 @@ pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
 const BARRED_CAPABILITIES: u64 = 1 << 2 | 1 << 28;
 
 /// The user namespace that defines the mount's idmapping.
-pub(crate) struct Users(File);
+pub(crate) struct LendingNamespace(File);
 
-impl Users {
+impl LendingNamespace {
     /// Needs `CAP_SETUID` and `CAP_SETGID`, so call it before the daemon drops them.
     #[expect(unsafe_code, reason = "rustix does not have clone(2)")]
-    pub(crate) fn new() -> Result<Users> {
+    pub(crate) fn new() -> Result<LendingNamespace> {
         if !super::privileges::is_root() || !has_own_proc() {
             return Err(Error::new(Kind::Unsupported, "it needs root, and the daemon's own /proc"));
         }
@@ -56,7 +56,7 @@ impl Users {
             Pid::from_raw(child),
             WaitOptions::from_bits_retain(libc::__WALL as u32),
         );
-        waited.map_err(io::Error::from).and(users).map(Users).map_err(failed)
+        waited.map_err(io::Error::from).and(users).map(LendingNamespace).map_err(failed)
     }
 
     /// Opens `dir` through a new lending mount, which lasts as long as any descriptor from it.

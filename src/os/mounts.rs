@@ -53,7 +53,7 @@ pub(crate) fn detached(
 }
 
 /// The number of the FUSE connection that is mounted at `mountpoint`, which is the minor number of its device.
-pub(crate) fn number_at(mountpoint: &Path) -> rustix::io::Result<u32> {
+pub(crate) fn connection_at(mountpoint: &Path) -> rustix::io::Result<u32> {
     number_of(&root_of(mountpoint)?)
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u
         let flags = flags | MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
         move_mount(&mount, "", CWD, mountpoint, flags)
     };
-    let dead = replaced.filter(|number| number_at(mountpoint) == Ok(*number));
+    let dead = replaced.filter(|number| connection_at(mountpoint) == Ok(*number));
     let exchange = dead.map(|number| (number, place(BENEATH)));
     step!("mount.beneath");
     let done = match exchange {

@@ -5,5 +5,6 @@ const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 
 /// Whether this process is in the initial PID namespace. In any other, FUSE reports callers from outside as process 0.
 pub fn numbers_every_process() -> bool {
-    std::fs::read_link("/proc/self/ns/pid").map_or(true, |namespace| namespace.as_os_str() == INITIAL_PID_NAMESPACE)
+    std::fs::read_link("/proc/self/ns/pid")
+        .map_or(true, |namespace| namespace.as_os_str() == INITIAL_PID_NAMESPACE)
 }

@@ -84,7 +84,7 @@ pub(crate) fn command_line(pid: u32) -> Vec<OsString> {
 }
 
 /// How a process ended, in words.
-pub(crate) fn ending(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (_, Some(signal)) => format!("signal {signal}"),
         (Some(code), None) => format!("exit status {code}"),

@@ -51,7 +51,10 @@ pub(crate) fn keep_what_a_daemon_uses(is_supervised: bool) {
     if is_root() {
         keep(if is_supervised { USED | USED_FOR_HAND_OVER } else { USED });
     }
-    warn_on_failure("cannot turn off core dumps", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
+    warn_on_failure(
+        "cannot turn off core dumps",
+        rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable),
+    );
 }
 
 pub(crate) fn is_root() -> bool {

@@ -3,7 +3,7 @@
 //! INVARIANT: no read of a caller's /proc files may wait for that caller. A process closes files during execve(2), and
 //! until the exec ends, reading its `stat` or following its links (`exe`, `fd/N`) blocks, which would deadlock the daemon.
 //! So only a caller's `statm`, `status`, `comm` and the names in `task` are read. Its `stat` is read only once it has
-//! released its memory, since it then executes nothing more. The exceptions are [`was_given`] and `Closer::program`.
+//! released its memory, since it then executes nothing more. The exceptions are [`was_given`] and `ClosingThread::program`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -134,7 +134,7 @@ pub(crate) struct Program {
 }
 
 /// A thread that is waiting in close(2) for the daemon's answer.
-pub(crate) struct Closer {
+pub(crate) struct ClosingThread {
     tid: u32,
     /// Whether the thread still has its address space, which an exiting thread gives up. `None` if that is unknown.
     has_memory: Option<bool>,
@@ -154,22 +154,22 @@ impl Statm {
     }
 
     /// The thread's state now. `None` once it is gone, even if another thread has its id.
-    pub(crate) fn closer(&self) -> Option<Closer> {
+    pub(crate) fn closer(&self) -> Option<ClosingThread> {
         let mut bytes = [0; STATM_BYTES];
         let length = self.file.read_at(&mut bytes, 0).ok()?;
         let has_pages = |field| bytes[..length].split(|b| *b == b' ').nth(field).map(|pages| pages != b"0");
-        Some(Closer { tid: self.tid, has_memory: has_pages(0), has_code: has_pages(3) == Some(true) })
+        Some(ClosingThread { tid: self.tid, has_memory: has_pages(0), has_code: has_pages(3) == Some(true) })
     }
 }
 
-impl Closer {
-    pub(crate) fn of(tid: u32) -> Closer {
-        Statm::open(tid).and_then(|statm| statm.closer()).unwrap_or(Closer::unknown(tid))
+impl ClosingThread {
+    pub(crate) fn of(tid: u32) -> ClosingThread {
+        Statm::open(tid).and_then(|statm| statm.closer()).unwrap_or(ClosingThread::unknown(tid))
     }
 
     /// A thread that /proc does not show.
-    pub(crate) fn unknown(tid: u32) -> Closer {
-        Closer { tid, has_memory: None, has_code: false }
+    pub(crate) fn unknown(tid: u32) -> ClosingThread {
+        ClosingThread { tid, has_memory: None, has_code: false }
     }
 
     fn fate(&self) -> ThreadExit {
@@ -286,7 +286,7 @@ fn may_signal(pid: u32, tid: u32) -> bool {
 /// Whether a thread still has its address space, which an exiting thread gives up before it closes its files. `None` if
 /// nothing is known of the thread.
 pub fn has_memory(tid: u32) -> Option<bool> {
-    Closer::of(tid).has_memory
+    ClosingThread::of(tid).has_memory
 }
 
 /// Whether any thread of a process still has its memory, even if the first has exited. `None` if the process is unknown.
@@ -299,7 +299,7 @@ pub(crate) fn is_running(pid: u32) -> Option<bool> {
 /// Whether a signal is ending thread `tid`. A killed process closes its descriptors like any other, so FUSE's requests do
 /// not show the difference.
 pub fn fate(tid: u32) -> ThreadExit {
-    Closer::of(tid).fate()
+    ClosingThread::of(tid).fate()
 }
 
 /// The text of `/proc/TID/stat`.

@@ -21,7 +21,7 @@ pub(crate) fn is_xfs(fd: impl AsFd) -> bool {
 }
 
 /// Extends a file to `bytes` allocated bytes, as far as the disk has room, and returns whether it has them all.
-pub(crate) fn hold_blocks(file: &File, bytes: u64) -> bool {
+pub(crate) fn reserve_blocks(file: &File, bytes: u64) -> bool {
     let Ok(mut reserved) = file.metadata().map(|found| found.len()) else { return false };
     let mut step = bytes;
     while reserved < bytes && step >= LEAST_STEP_BYTES {

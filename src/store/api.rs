@@ -303,7 +303,6 @@ impl Store {
     }
 
     #[cfg(test)]
-    #[cfg(test)]
     pub(crate) fn meter(&self) -> &Arc<SpaceMeter> {
         &self.meter
     }
@@ -405,12 +404,10 @@ impl Store {
     }
 
     #[cfg(test)]
-    #[cfg(test)]
     pub(crate) fn index(&self) -> &Arc<Checked> {
         &self.index
     }
 
-    #[cfg(test)]
     #[cfg(test)]
     pub(crate) fn writes(&self) -> &Arc<Writes> {
         &self.writes

@@ -22,7 +22,9 @@ use std::time::Duration;
 
 use stateright::{Checker, Model, Property};
 
-use super::state::{Action, DaemonEnd, Event, Exit, Interim, PolledFacts, Options, Reload, Start, State};
+use super::state::{
+    Action, DaemonEnd, Event, Exit, Interim, Options, PolledFacts, Reload, Start, SupervisorState,
+};
 
 const ONE_DAEMON: &str = "one daemon serves at a time";
 const ONE_ANSWER: &str = "each reload gets one answer";
@@ -82,7 +84,7 @@ enum Mailbox {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct World {
-    state: State,
+    state: SupervisorState,
     has_stand_in: bool,
     has_probation: bool,
     daemon: Option<Daemon>,
@@ -184,7 +186,7 @@ enum Fault {
 struct Supervision(Option<Fault>);
 
 impl Supervision {
-    fn decide(&self, state: &mut State, mut event: Event) -> Vec<Action> {
+    fn decide(&self, state: &mut SupervisorState, mut event: Event) -> Vec<Action> {
         match (self.0, &mut event) {
             (Some(Fault::IgnoresClaim), Event::Polled(look)) => look.is_claimed = false,
             (Some(Fault::ForgetsSignal), Event::Ended(_)) => state.has_pending_signal = false,
@@ -200,7 +202,9 @@ impl Supervision {
             (Some(Fault::IgnoresRelease), Event::Released) => return Vec::new(),
             (Some(Fault::ForgetsOutage), Event::Polled(_)) => state.outage = None,
             (Some(Fault::IgnoresDisk), Event::Frozen { waits_for_disk, .. }) => *waits_for_disk = false,
-            (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_mountpoint }) => *has_lost_mountpoint = false,
+            (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_mountpoint }) => {
+                *has_lost_mountpoint = false
+            }
             _ => {}
         }
         let is_end = matches!(event, Event::Ended(_));
@@ -253,7 +257,7 @@ impl Supervision {
 impl World {
     fn new(was_live: bool, has_predecessor: bool, has_stand_in: bool, has_probation: bool) -> World {
         let (state, actions) =
-            State::begin(options(0, has_stand_in, has_probation), was_live, has_predecessor);
+            SupervisorState::begin(options(0, has_stand_in, has_probation), was_live, has_predecessor);
         let mut world = World {
             state,
             has_stand_in,

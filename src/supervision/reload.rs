@@ -58,7 +58,7 @@ use std::time::Duration;
 
 use super::running_daemon::RunningDaemon;
 use super::trial;
-use crate::channels::lock_file::{StallLimit, OnProgress};
+use crate::channels::lock_file::{OnProgress, StallLimit};
 use crate::channels::mailbox::{Answer, Mailbox};
 use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};

@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::place::MountPaths;
 use super::state::LOOK_PAUSE;
 use super::trial;
-use crate::channels::lock_file::{StallLimit, OnProgress};
+use crate::channels::lock_file::{OnProgress, StallLimit};
 use crate::channels::offer::Predecessor;
 use crate::channels::{launch, memory, signals, threads};
 use crate::error::{Error, Kind, Result};

@@ -1,4 +1,4 @@
-//! What a supervisor decides. [`State::step`] makes no system call and reads no clock, so `model.rs` can try it in every order.
+//! What a supervisor decides. [`SupervisorState::step`] makes no system call and reads no clock, so `model.rs` can try it in every order.
 //!
 //! A daemon that dies is replaced, after a pause that grows with the deaths in a row. If no daemon will start, programs'
 //! calls fail. A serving daemon is asked to release the mount only after the new program has passed its self-check.
@@ -261,7 +261,7 @@ pub(super) enum Reload {
 
 /// All that a supervisor remembers for its decisions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) struct State {
+pub(super) struct SupervisorState {
     pub(super) phase: Phase,
     pub(super) turn: ConnectionTurn,
     pub(super) interim: Interim,
@@ -292,11 +292,20 @@ pub(super) struct State {
     pub(super) excused_starts: u32,
 }
 
-impl State {
+impl SupervisorState {
     /// The first state and actions. `has_served` says that the mount is taken over from a daemon that has released it.
-    pub(super) fn begin(options: Options, has_served: bool, is_on_probation: bool) -> (State, Vec<Action>) {
-        let mut state =
-            State { options, has_served, is_on_probation, is_next_requested: true, ..State::default() };
+    pub(super) fn begin(
+        options: Options,
+        has_served: bool,
+        is_on_probation: bool,
+    ) -> (SupervisorState, Vec<Action>) {
+        let mut state = SupervisorState {
+            options,
+            has_served,
+            is_on_probation,
+            is_next_requested: true,
+            ..SupervisorState::default()
+        };
         let mut actions = vec![state.start()];
         actions.extend(state.pass_connection());
         (state, actions)
@@ -544,7 +553,9 @@ impl State {
                 self.phase = Phase::Ended(end);
                 Action::Resume
             }
-            _ if is_over || look.has_lost_mountpoint => Action::Exit(Exit::Unmounted { unmounts: self.is_stopping }),
+            _ if is_over || look.has_lost_mountpoint => {
+                Action::Exit(Exit::Unmounted { unmounts: self.is_stopping })
+            }
             Phase::Ended(end) if !self.has_served && self.outage.is_none() => {
                 let what = if end.is_explained { "" } else { "the daemon died: " };
                 Action::Exit(Exit::NotMounted(format!("{what}{}", end.cause)))
@@ -600,7 +611,8 @@ impl State {
             self.reload = Reload::Starting(options.clone());
         }
         self.phase = Phase::Starting;
-        self.turn = if options.max_wait.is_some() { ConnectionTurn::Without } else { ConnectionTurn::Granted };
+        self.turn =
+            if options.max_wait.is_some() { ConnectionTurn::Without } else { ConnectionTurn::Granted };
         if self.interim == Interim::Impossible {
             self.interim = Interim::None;
         }
@@ -627,7 +639,7 @@ mod tests {
 
     #[test]
     fn repeated_outages_back_off_until_the_drive_has_been_steady() {
-        let mut state = State::default();
+        let mut state = SupervisorState::default();
         let pauses = [9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 3600, 9].map(|seconds| {
             state.lose_drive(String::new());
             state.pause(DaemonEnd {

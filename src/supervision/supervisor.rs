@@ -22,7 +22,10 @@ use super::child::{Child, Report};
 use super::give_back::GiveBack;
 use super::running_daemon::RunningDaemon;
 use super::setup::Setup;
-use super::state::{Action, DaemonEnd, Event, Exit, Interim, LOOK_PAUSE, PolledFacts, Options, Start, State, ConnectionTurn};
+use super::state::{
+    Action, ConnectionTurn, DaemonEnd, Event, Exit, Interim, LOOK_PAUSE, Options, PolledFacts, Start,
+    SupervisorState,
+};
 use super::trial;
 use super::watchdog::{Expect, Watchdog};
 use crate::channels::mailbox::{Answer, Mailbox};
@@ -34,7 +37,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, Incarnation};
 use crate::os::device::Inherited;
 use crate::os::mountinfo;
-use crate::os::other_process::ending;
+use crate::os::other_process::describe_exit;
 use crate::store::StandInCause;
 use crate::sync::spawn;
 
@@ -54,7 +57,7 @@ enum Input {
 
 struct Supervisor<'a> {
     setup: Setup<'a>,
-    state: State,
+    state: SupervisorState,
     connection: Connection,
     daemon: Option<Child>,
     incarnation: Incarnation,
@@ -105,7 +108,8 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
         }
         None => (Connection::new(&setup.place.store, &setup.settings)?, None),
     };
-    let (state, first_actions) = State::begin(options, running_pid.is_some(), predecessor.is_some());
+    let (state, first_actions) =
+        SupervisorState::begin(options, running_pid.is_some(), predecessor.is_some());
     let mut supervisor = Supervisor {
         continues_mount: setup.place.replaced.is_some() && stand_in.is_none(),
         setup,
@@ -298,7 +302,9 @@ impl Supervisor<'_> {
             }
             Report::WroteLine(_) => {}
             Report::Ended(status) => {
-                return self.end_interim(status.filter(|status| !status.success()).map(ending)).map(Some);
+                return self
+                    .end_interim(status.filter(|status| !status.success()).map(describe_exit))
+                    .map(Some);
             }
         }
         Ok(None)
@@ -337,7 +343,9 @@ impl Supervisor<'_> {
                 && self.connection.is_alive(),
             was_killed: status.is_some_and(|status| status.signal() == Some(libc::SIGKILL)),
             is_explained: refusal.is_some(),
-            cause: refusal.or(status.map(ending)).unwrap_or_else(|| "it is blocked in the kernel".to_owned()),
+            cause: refusal
+                .or(status.map(describe_exit))
+                .unwrap_or_else(|| "it is blocked in the kernel".to_owned()),
         }))
     }
 
@@ -388,7 +396,9 @@ impl Supervisor<'_> {
                 Err(e) => log::error!("the watchdog keeps its old limit: {e}"),
             },
             Action::ReadMailbox => {
-                return Ok(Some(Event::MailboxRead(self.mailbox.take()?.as_deref().map(self.setup.options_of))));
+                return Ok(Some(Event::MailboxRead(
+                    self.mailbox.take()?.as_deref().map(self.setup.options_of),
+                )));
             }
             Action::TryOut(options) => {
                 return Ok(self.try_out(&options).err().map(|e| Event::TrialEnded(Some(e.to_string()))));
@@ -614,7 +624,7 @@ impl Supervisor<'_> {
                 if status.is_some_and(|status| status.success()) || !lock_file::was_left_open(&place.store)? {
                     return Ok(());
                 }
-                let how = status.map_or_else(|| "it was killed".to_owned(), ending);
+                let how = status.map_or_else(|| "it was killed".to_owned(), describe_exit);
                 let sentence = format!(
                     "{at} is unmounted, but its daemon has not closed {store} cleanly ({how}): the next mount scans every record"
                 );

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::channels::{launch, pipe};
 use crate::error::{Error, Kind, Result};
-use crate::os::other_process::ending;
+use crate::os::other_process::describe_exit;
 use crate::sync::spawn;
 
 /// How long a program's self-check may take.
@@ -32,7 +32,7 @@ pub(super) fn run(command: &mut Command) -> Result<()> {
         (None, Some(2)) => {
             "refused the mount's options (reload without those that are newer than that version)".to_owned()
         }
-        (None, _) => format!("ended without a result ({})", ending(status)),
+        (None, _) => format!("ended without a result ({})", describe_exit(status)),
     };
     Err(Error::new(Kind::Invalid, format!("its self-check {how}")))
 }

@@ -93,10 +93,13 @@ impl WakeKeeper {
             if kept_open.is_none() {
                 let latency_file = os::process::keep_processors_awake();
                 kept_open = Some(
-                    latency_file.inspect_err(|e| {
-                        log::info!("cannot keep processors out of deep sleep, so requests may be slower: {e}")
-                    })
-                    .ok()?,
+                    latency_file
+                        .inspect_err(|e| {
+                            log::info!(
+                                "cannot keep processors out of deep sleep, so requests may be slower: {e}"
+                            )
+                        })
+                        .ok()?,
                 );
             } else if served - before < BURST_REQUESTS {
                 awake.may_begin.store(true, Ordering::Relaxed);
@@ -125,7 +128,8 @@ mod tests {
 
     #[test]
     fn quick_requests_are_told_of_and_slow_ones_are_not() {
-        let awake = WakeKeeper { created_at: Instant::now() - Duration::from_secs(60), ..WakeKeeper::new(true) };
+        let awake =
+            WakeKeeper { created_at: Instant::now() - Duration::from_secs(60), ..WakeKeeper::new(true) };
         assert!(!(0..BURST_REQUESTS).any(|_| awake.count()), "they came within a minute");
         awake.burst_ended.store(u64::MAX, Ordering::Relaxed);
         assert!(!(1..BURST_REQUESTS).any(|_| awake.count()), "there are too few");

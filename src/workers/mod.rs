@@ -108,8 +108,8 @@ use crate::error::Result;
 use crate::os::{Pace, process};
 use budget::Budget;
 use busy_poll::{BusyPoll, has_unread_request};
-use cpu_latency::WakeKeeper;
 pub(crate) use cpu_latency::KeepAwake;
+use cpu_latency::WakeKeeper;
 use parked::Parked;
 use pool::{Pool, Work};
 use request::Context;
@@ -205,7 +205,7 @@ impl Workers {
     }
 
     /// Whether the event loop may run a change itself: recent ones were quick, and no slow one can be holding a lock.
-    pub(crate) fn is_quick(&self) -> bool {
+    pub(crate) fn may_change_on_event_loop(&self) -> bool {
         self.pace.is_quick() && Arc::strong_count(&self.slow_changes) == 1
     }
 

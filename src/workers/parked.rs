@@ -16,12 +16,12 @@ use super::request::Context;
 use super::timer::{Alarm, Timer};
 
 /// A job that returns whether it is done. Its argument is `true` at the last attempt, in which it must finish.
-pub(crate) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
+pub(crate) type ParkedJob = Box<dyn FnMut(bool) -> bool + Send>;
 
 #[derive(Default)]
 struct WaitState {
     /// The parked jobs, by deadline and then by order of arrival.
-    waiting: BTreeMap<(Instant, u64), Waited>,
+    waiting: BTreeMap<(Instant, u64), ParkedJob>,
     arrivals: u64,
     /// Whether something has changed since the jobs last ran, so that all of them must run again.
     changed: bool,
@@ -74,7 +74,7 @@ impl Parked {
     }
 
     /// Parks a job whose attempt has failed. `seen` is the result of [`Parked::changes`] from before that attempt.
-    pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
+    pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
         let context = Context::current();
         let timed = move |is_last| {
             let _request = context.clone().enter();
@@ -109,7 +109,7 @@ impl Drop for Parked {
 }
 
 impl WaitQueue {
-    fn park(self: &Arc<Self>, seen: u64, deadline: Instant, attempt: Waited) {
+    fn park(self: &Arc<Self>, seen: u64, deadline: Instant, attempt: ParkedJob) {
         let mut state = self.state.lock();
         if state.ended {
             if state.abandoned {
@@ -156,7 +156,7 @@ impl WaitQueue {
         }
     }
 
-    fn run(self: &Arc<Self>, deadline: Instant, mut attempt: Waited) {
+    fn run(self: &Arc<Self>, deadline: Instant, mut attempt: ParkedJob) {
         let seen = self.changes.load(Ordering::Acquire);
         if !attempt(Instant::now() >= deadline) {
             self.park(seen, deadline, attempt);
@@ -172,7 +172,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     /// A job that reports each attempt to `tell`, and is done once `is_done` returns true or at its last attempt.
-    fn job(tell: mpsc::Sender<bool>, is_done: impl Fn() -> bool + Send + 'static) -> Waited {
+    fn job(tell: mpsc::Sender<bool>, is_done: impl Fn() -> bool + Send + 'static) -> ParkedJob {
         Box::new(move |last| {
             let done = last || is_done();
             tell.send(last).unwrap();

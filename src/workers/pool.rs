@@ -91,8 +91,10 @@ impl Pool {
 
     /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
     pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
-        let state =
-            PoolState { shares: [most; Work::Change as usize + 1].map(Shares::new).into(), ..PoolState::default() };
+        let state = PoolState {
+            shares: [most; Work::Change as usize + 1].map(Shares::new).into(),
+            ..PoolState::default()
+        };
         let shared = SharedPool { state: Mutex::new(state), done: Condvar::new() };
         Pool { name: name.to_owned(), has_resident: false, linger: LINGER, shared: Arc::new(shared) }
     }
@@ -117,7 +119,10 @@ impl Pool {
     pub(crate) fn run_for(&self, tenant: Option<u32>, work: Work, job: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
         // A job that a job of this pool submits gets the same number, so that `settle` waits for both.
-        let above = CURRENT_JOB.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
+        let above = CURRENT_JOB
+            .get()
+            .filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared))
+            .map(|(_, number)| number);
         let number = above.unwrap_or_else(|| {
             state.arrivals += 1;
             state.arrivals
@@ -157,8 +162,9 @@ impl Pool {
     pub(crate) fn settle(&self, wait: Duration) {
         let mut state = self.shared.state.lock();
         let last = state.arrivals;
-        let is_unsettled =
-            |state: &mut PoolState| state.unfinished.first_key_value().is_some_and(|(first, _)| *first <= last);
+        let is_unsettled = |state: &mut PoolState| {
+            state.unfinished.first_key_value().is_some_and(|(first, _)| *first <= last)
+        };
         if self.shared.done.wait_while_for(&mut state, is_unsettled, wait).timed_out() {
             log::warn!("gave up after {wait:?} on requests that are still running");
         }

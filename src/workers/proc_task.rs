@@ -45,7 +45,7 @@ impl Thread {
     }
 
     /// Whether the thread sleeps for another reason than the next request. Waiting for a processor does not count.
-    pub(crate) fn is_held_up(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         self.activity() == Some(Activity::Waiting)
     }
 }
@@ -72,7 +72,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let thread = Thread(dir.path().to_owned());
         std::fs::write(dir.path().join("comm"), "fuser-0\n").unwrap();
-        for (file, text, awaits, is_held_up) in [
+        for (file, text, awaits, is_blocked) in [
             ("wchan", "0".to_owned(), false, false),
             ("wchan", "fuse_dev_do_read".to_owned(), true, false),
             ("wchan", "jbd2_log_wait_commit".to_owned(), false, true),
@@ -81,7 +81,7 @@ mod tests {
             ("syscall", format!("{} 0x3 0x7f00\n", libc::SYS_fsync), false, true),
         ] {
             std::fs::write(dir.path().join(file), &text).unwrap();
-            assert_eq!((thread.may_have_request(), thread.is_held_up()), (!awaits, is_held_up), "{text}");
+            assert_eq!((thread.may_have_request(), thread.is_blocked()), (!awaits, is_blocked), "{text}");
         }
     }
 

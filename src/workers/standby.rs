@@ -252,7 +252,7 @@ impl Standby {
     }
 
     /// Whether this event loop stands by, and so has no request.
-    pub(crate) fn has(&self, event_loop: &Thread) -> bool {
+    pub(crate) fn is_standing_by(&self, event_loop: &Thread) -> bool {
         event_loop.id().is_some_and(|id| self.state.lock().sleeping.contains(&id))
     }
 }

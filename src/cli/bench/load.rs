@@ -97,7 +97,8 @@ impl Load<'_> {
             let used = processor_time();
             drop(before_start);
             worked.iter().for_each(drop);
-            let took = LoadTimes { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
+            let took =
+                LoadTimes { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
             drop(before_finish);
             for thread in threads {
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;

@@ -100,7 +100,8 @@ fn readable_by_others(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Fi
 /// The directory and the name of each tenant that other users cannot enter. [`check`] reports a failure.
 pub(super) fn private_tenants<'a>(live: &'a LiveMount) -> Vec<(PathBuf, &'a str)> {
     let tenants = live.tenants();
-    let found = probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &caller()).unwrap_or_default();
+    let found =
+        probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &caller()).unwrap_or_default();
     let private = found.into_iter().zip(tenants).filter(|((_, rights), _)| rights.mode & libc::S_IXOTH == 0);
     private.map(|(_, (dir, tenant))| (dir, tenant.name.as_str())).collect()
 }
@@ -114,7 +115,12 @@ fn caller() -> User {
 }
 
 /// Says to which of `dirs` the user can write.
-fn write_access_findings(live: &LiveMount, user: &User, is_given: bool, dirs: Vec<(PathBuf, Rights)>) -> Vec<Finding> {
+fn write_access_findings(
+    live: &LiveMount,
+    user: &User,
+    is_given: bool,
+    dirs: Vec<(PathBuf, Rights)>,
+) -> Vec<Finding> {
     let (open, closed): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|(_, rights)| rights.can_write);
     let ids = format!("{}:{}", user.uid, user.gid);
     let refused = abridged(closed.iter().map(|(dir, Rights { owner, mode, .. })| {

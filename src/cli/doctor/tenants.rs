@@ -51,7 +51,11 @@ pub(super) fn file(live: &LiveMount, daemon: u32, private: &[(PathBuf, &str)]) -
 }
 
 /// Warns of private tenants whose mode the tenants file does not declare. After a boot, a stand-in knows only that file.
-fn undeclared(live: &LiveMount, private: &[(PathBuf, &str)], declarations: &[Declaration]) -> Option<Finding> {
+fn undeclared(
+    live: &LiveMount,
+    private: &[(PathBuf, &str)],
+    declarations: &[Declaration],
+) -> Option<Finding> {
     let with_mode = declarations.iter().filter(|it| it.settings.mode.is_some());
     let declared: HashSet<_> = with_mode.map(|it| it.tenant.as_str()).collect();
     // Kubernetes volumes need no declaration, since the volume driver makes their tenants again.

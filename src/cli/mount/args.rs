@@ -529,7 +529,8 @@ impl MountArgs {
             min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)),
             min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
         };
-        let sizes = if continues { sizes.continued(&self.store) } else { sizes }.or_as_in(last.mount_quota());
+        let sizes =
+            if continues { sizes.continued(&self.store) } else { sizes }.or_quota_from(last.mount_quota());
         let mut settings = self.store_settings()?;
         // Recovery and the declared tenants are checked against the kept quota.
         if let Some(quota) = sizes.kept_quota {

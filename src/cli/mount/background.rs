@@ -10,7 +10,7 @@ use crate::cli::shared::progress::Progress;
 use crate::cli::{cannot, complain};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
-use crate::os::other_process::{ending, installed_program};
+use crate::os::other_process::{describe_exit, installed_program};
 use crate::supervision::place::MountPaths;
 
 /// How long the mount may take to answer, after the daemon has reported that it is live.
@@ -63,7 +63,7 @@ fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
 }
 
 fn death_error(status: ExitStatus, stderr: &[u8]) -> Error {
-    let how = ending(status);
+    let how = describe_exit(status);
     let text = String::from_utf8_lossy(stderr);
     // Keep two lines, since the first line of a panic gives only its location.
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).take(2).collect();

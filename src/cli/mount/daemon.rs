@@ -26,7 +26,7 @@ use crate::control::report;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
-use crate::os::lending::Users;
+use crate::os::lending::LendingNamespace;
 use crate::os::mountinfo;
 use crate::os::namespace;
 use crate::os::privileges::{self, is_root};
@@ -50,7 +50,7 @@ struct Daemon<'a> {
 struct LateSettings {
     sizes: MountSizes,
     tenants: PendingTenants,
-    users: Result<Users>,
+    users: Result<LendingNamespace>,
     coordinator: Coordinator,
     files: FilesInForce,
 }
@@ -73,7 +73,7 @@ pub(super) fn serve(
     let metrics = if start.waits_for_turn { None } else { listen(args)? };
     raise_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
-    let users = if args.no_lending { Err(is_off()) } else { Users::new() };
+    let users = if args.no_lending { Err(is_off()) } else { LendingNamespace::new() };
     privileges::keep_what_a_daemon_uses(args.connection().is_some());
     // Clear our umask, so that only the callers' umask, which the kernel passes along, affects the modes of new files.
     rustix::process::umask(rustix::fs::Mode::empty());
@@ -190,9 +190,9 @@ impl Daemon<'_> {
         let at = (&*self.place.mountpoint, connection_to_replace(self.place)?);
         let settings = args.mount_settings(is_root());
         let loops = args.event_loops.map(usize::from);
-        let mount = self
-            .reporter
-            .with_progress(|| Mount::with_idmap(removals, at, &settings, takeover, args.allow_idmap, loops))?;
+        let mount = self.reporter.with_progress(|| {
+            Mount::with_idmap(removals, at, &settings, takeover, args.allow_idmap, loops)
+        })?;
         mount.set_direct_io(args.direct_io);
         mount.set_uncached_writes(args.uncached_writes);
         mount.set_defers_temp_files(args.defer_temp_files);

@@ -17,7 +17,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::drive_check::{RunningCheck, Drive, HangClock};
+use super::drive_check::{Drive, HangClock, RunningCheck};
 use super::outline_file::OutlineFile;
 use crate::channels::launch::DAMAGED_STORE;
 use crate::channels::pipe::ParentPipe;

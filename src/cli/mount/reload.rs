@@ -61,8 +61,9 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let mut changes = changes::of_options(&options[0], &options[1]);
     // Without the drive, the tenants' stored settings cannot be read, so their changes are not reported.
     let has_drive = args.drive_fault().is_none() && status.missing_drive.is_none();
-    let before =
-        tenants.filter(|_| has_drive).map(|file| (file, tenant_changes::stored_settings(file, &daemon.place.store)));
+    let before = tenants
+        .filter(|_| has_drive)
+        .map(|file| (file, tenant_changes::stored_settings(file, &daemon.place.store)));
     // With the same `--size`, a quota that was set at run time stays.
     let [old_size, new_size] = options.each_ref().map(|all| all.iter().find(|o| o.starts_with("--size=")));
     if old_size != new_size {

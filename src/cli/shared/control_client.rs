@@ -132,7 +132,11 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 
     /// Copies the members `names` from an earlier reply, unless this reply has them.
-    pub(in crate::cli) fn with_members_of<const N: usize>(mut self, earlier: &Self, names: [&str; N]) -> Result<Self> {
+    pub(in crate::cli) fn with_members_of<const N: usize>(
+        mut self,
+        earlier: &Self,
+        names: [&str; N],
+    ) -> Result<Self> {
         for name in names {
             if let (None, Some(value)) = (self.object.get(name), earlier.object.get(name)) {
                 self.object[name] = value.clone();
@@ -298,7 +302,8 @@ mod tests {
     #[test]
     fn a_directory_without_a_mount_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let asked = |path: &Path| explain_file_error(path, io::Error::from_raw_os_error(libc::ENOENT)).to_string();
+        let asked =
+            |path: &Path| explain_file_error(path, io::Error::from_raw_os_error(libc::ENOENT)).to_string();
         assert!(asked(dir.path()).contains("no fencefs is mounted there"));
         assert!(asked(&dir.path().join("none")).contains("no such directory"));
     }

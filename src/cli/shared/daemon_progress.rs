@@ -24,7 +24,13 @@ pub(in crate::cli) struct DaemonProgress<'a> {
 
 impl<'a> DaemonProgress<'a> {
     pub(in crate::cli) fn new(mountpoint: &'a Path, phases: &'a [Phase], tenant: Option<&'a str>) -> Self {
-        DaemonProgress { mountpoint, phases, tenant, asked_at: Instant::now(), progress_line: Progress::new() }
+        DaemonProgress {
+            mountpoint,
+            phases,
+            tenant,
+            asked_at: Instant::now(),
+            progress_line: Progress::new(),
+        }
     }
 
     /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.

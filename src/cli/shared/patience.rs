@@ -128,7 +128,10 @@ impl Drop for Relay {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let until = Instant::now() + END_WAIT;
-        while !self.has_overdue_answer && matches!(self.process.try_wait(), Ok(None)) && Instant::now() < until {
+        while !self.has_overdue_answer
+            && matches!(self.process.try_wait(), Ok(None))
+            && Instant::now() < until
+        {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -175,7 +178,11 @@ impl Relay {
     ///
     /// # Errors
     /// [`Kind::NoAnswer`] after `limit`.
-    pub(in crate::cli) fn receive<T: DeserializeOwned>(&mut self, limit: Duration, place: &Path) -> Answer<T> {
+    pub(in crate::cli) fn receive<T: DeserializeOwned>(
+        &mut self,
+        limit: Duration,
+        place: &Path,
+    ) -> Answer<T> {
         let said = self.receive_while(limit, place, &mut || false)?;
         Ok(said.and_then(|said| Ok(serde_json::from_str(&said)?)))
     }

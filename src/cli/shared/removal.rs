@@ -75,7 +75,10 @@ impl RemovalRequest {
             )));
         }
         if self.quarantined.len() > MAX_NAMED_STORES {
-            lines.push(format!("and on {} more hosts, which --json lists", self.quarantined.len() - MAX_NAMED_STORES));
+            lines.push(format!(
+                "and on {} more hosts, which --json lists",
+                self.quarantined.len() - MAX_NAMED_STORES
+            ));
         }
         lines
     }

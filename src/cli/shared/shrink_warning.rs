@@ -60,7 +60,14 @@ mod tests {
 
     #[test]
     fn a_quota_says_what_it_deletes_if_that_is_most() {
-        assert_eq!(eviction_warning(100 << 30, 10 << 30).unwrap(), "a quota of 10 GiB evicts 90 GiB of 100 GiB");
-        assert!(eviction_warning(100 << 30, 50 << 30).is_none() && eviction_warning(0, 1).is_none() && eviction_warning(1, 2).is_none());
+        assert_eq!(
+            eviction_warning(100 << 30, 10 << 30).unwrap(),
+            "a quota of 10 GiB evicts 90 GiB of 100 GiB"
+        );
+        assert!(
+            eviction_warning(100 << 30, 50 << 30).is_none()
+                && eviction_warning(0, 1).is_none()
+                && eviction_warning(1, 2).is_none()
+        );
     }
 }

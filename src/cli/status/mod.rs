@@ -18,7 +18,7 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::shared::control_client::{self, ControlClient, parse_status, deserialize_reply};
+use super::shared::control_client::{self, ControlClient, deserialize_reply, parse_status};
 use super::shared::daemon_progress::DaemonProgress;
 use super::shared::patience::{ANSWER_WAIT, Task};
 use super::shared::removal::{Applied, Storage};
@@ -106,7 +106,11 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
                 Err(e) => object["fleet_error"] = e.to_string().into(),
             }
         }
-        print(if args.json { format!("{object}\n") } else { human_readable(&deserialize_reply(&object)?, now_ms()) })?;
+        print(if args.json {
+            format!("{object}\n")
+        } else {
+            human_readable(&deserialize_reply(&object)?, now_ms())
+        })?;
         if !args.watch {
             let has_failed = state.as_deref() == Some(DISK_FAILED);
             return if has_failed { Err(Stop::Status(DISK_FAILED_STATUS)) } else { Ok(()) };
@@ -210,7 +214,7 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
         row("hits", Some(format!("{hits} served, {puts}")));
         row("misses", Some(counted(status.misses, "look-up") + " of missing names"));
     } else {
-        // An older daemon does not report its puts.
+        // An older daemon does not report its puts, which the rows above need, so the hits are compared with the misses.
         row("hits", status.hits.map(|hits| hits_of(hits, status.misses)));
     }
     let policy = text_of(&status.evict).map_or(String::new(), |policy| format!(" ({policy})"));

@@ -96,7 +96,10 @@ fn the_fleet_is_counted_as_it_is_listed() {
         parse_status(r#"[{"state":"present"},{"state":"absent"},{"state":"retired"}]"#).unwrap(),
     )
     .unwrap();
-    assert!(human_readable(&deserialize_reply(&status).unwrap(), 0).starts_with("fleet  1 present, 1 absent"), "{status}");
+    assert!(
+        human_readable(&deserialize_reply(&status).unwrap(), 0).starts_with("fleet  1 present, 1 absent"),
+        "{status}"
+    );
 }
 
 #[test]

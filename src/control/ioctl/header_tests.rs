@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use super::{RemovalArgument, QUERY, REMOVE_ALL};
+use super::{QUERY, REMOVE_ALL, RemovalArgument};
 use crate::control::find_ioctl::{FIND, FindBatch};
 use crate::control::link_ioctl::{LINK, Link, LinkBatch};
 use crate::control::load_ioctls::{self, BORROW, CONNECT, LOOK_UP};
@@ -57,7 +57,8 @@ fn the_numbers_are_the_daemons() {
 #[test]
 fn a_removal_has_the_daemons_layout() {
     let asked = r#".scope = FENCEFS_SCOPE_TENANT, .tenant = "ab""#;
-    let call = RemovalArgument::parse(&structure("remove_all", &format!("{asked}, .generation = 7"))).unwrap();
+    let call =
+        RemovalArgument::parse(&structure("remove_all", &format!("{asked}, .generation = 7"))).unwrap();
     assert_eq!(call.scope, Scope::Tenant(Tenant::new(b"ab").unwrap()));
     assert_eq!(call.generation, Generation(7));
     let answer = structure("remove_all", &format!("{asked}, .generation = 9, .state = FENCEFS_STATE_FAILED"));

@@ -215,7 +215,8 @@ impl Dropping {
                     disk.asked = 0;
                 }
                 s.has_returned = true;
-                s.hosts[0] = Host { disk, ack: s.hosts[0].ack.min(disk.marker), highest_shown_epoch: 0, ..s.hosts[0] };
+                s.hosts[0] =
+                    Host { disk, ack: s.hosts[0].ack.min(disk.marker), highest_shown_epoch: 0, ..s.hosts[0] };
                 self.poll(s, 0);
             }
             _ => return None,
@@ -302,7 +303,9 @@ impl Model for Dropping {
     fn properties(&self) -> Vec<Property<Self>> {
         type P = Property<Dropping>;
         let mut properties = vec![
-            P::always(NEVER_FALLS, |_, s| s.hosts.iter().all(|host| host.disk.epoch() == host.highest_shown_epoch)),
+            P::always(NEVER_FALLS, |_, s| {
+                s.hosts.iter().all(|host| host.disk.epoch() == host.highest_shown_epoch)
+            }),
             P::always(LEFT_NOTHING, |_, s| {
                 let open = s.hosts.iter().filter(|host| !host.disk.is_fenced());
                 open.filter_map(|host| host.disk.value).all(|written| written >= s.complete)

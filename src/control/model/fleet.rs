@@ -79,8 +79,10 @@ impl Model for Fleet {
             has_quarantined: n == quarantining,
             ..Host::default()
         };
-        let state =
-            |case| HostsState { floor: 0, hosts: std::array::from_fn(|n| host(n, case / HOSTS, case % HOSTS)) };
+        let state = |case| HostsState {
+            floor: 0,
+            hosts: std::array::from_fn(|n| host(n, case / HOSTS, case % HOSTS)),
+        };
         (0..HOSTS * HOSTS).map(state).collect()
     }
 

@@ -27,7 +27,10 @@ impl Protocol {
         let mut properties = vec![
             P::always(BOUNDARY, Protocol::answers_are_boundaries),
             P::always(LEFT_NOTHING, |p, s| {
-                s.ledger.requests.iter().all(|r| !acknowledged(s, r) || !p.has_older_value(s, r) && !p.has_doomed_value(s, r))
+                s.ledger
+                    .requests
+                    .iter()
+                    .all(|r| !acknowledged(s, r) || !p.has_older_value(s, r) && !p.has_doomed_value(s, r))
             }),
             P::always(NO_OTHER_VALUE, |_, s| !s.history.has_lost_value),
             P::always(NOTHING_STALE, Protocol::nothing_stale),

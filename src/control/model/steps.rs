@@ -202,8 +202,9 @@ impl Protocol {
             Step::Fence => self.fence(s, what),
             Step::Drain => {
                 let affected_tenants = self.affected_tenants(s, what);
-                let leased =
-                    |w: usize| s.writers[w].has_lease() && affected_tenants.contains(&self.owners[TENANTS + w]);
+                let leased = |w: usize| {
+                    s.writers[w].has_lease() && affected_tenants.contains(&self.owners[TENANTS + w])
+                };
                 if (0..WRITERS).any(leased) {
                     return None;
                 }
@@ -216,7 +217,9 @@ impl Protocol {
             }
             Step::Trash => {
                 let live = |place| place == Place::Live;
-                if let Some((tenant, epoch)) = s.disk.first_dir(self.cleared_scope(what), what.generation, live) {
+                if let Some((tenant, epoch)) =
+                    s.disk.first_dir(self.cleared_scope(what), what.generation, live)
+                {
                     s.disk.dirs[tenant][usize::from(epoch)] = Some(Place::Trash(what.generation));
                     done = false;
                 }

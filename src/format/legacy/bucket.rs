@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, Span, ParseFailure, read_memory, split_failure};
+use super::fields::{FieldReader, ParseFailure, Span, read_memory, split_failure};
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::wire;
@@ -56,7 +56,11 @@ pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, 
     split_failure(found).expect("memory does not fail").map(Index::into_values)
 }
 
-fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: u64) -> Result<Index, ParseFailure> {
+fn read_values(
+    read: super::fields::ReadAt<'_>,
+    index_bytes: u64,
+    bucket_bytes: u64,
+) -> Result<Index, ParseFailure> {
     if index_bytes == 0 {
         return Err(Malformed::Empty.into());
     }

@@ -166,7 +166,8 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
     fn byte(&mut self) -> Result<u8, ParseFailure> {
         let span = self.skip(1)?;
         if self.in_window(span).is_none() {
-            self.window_bytes = read_some(self.read, &mut self.window, span.offset).map_err(ParseFailure::Io)?;
+            self.window_bytes =
+                read_some(self.read, &mut self.window, span.offset).map_err(ParseFailure::Io)?;
             self.window_at = span.offset;
         }
         // The file may be shorter now than it was when the walk began.

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, Span, ParseFailure, read_exactly, split_failure};
+use super::fields::{FieldReader, ParseFailure, Span, read_exactly, split_failure};
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::storage_key::MAX_STORAGE_KEY_BYTES;

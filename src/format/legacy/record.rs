@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, ReadAt, Span, ParseFailure, read_memory, split_failure};
+use super::fields::{FieldReader, ParseFailure, ReadAt, Span, read_memory, split_failure};
 use super::malformed::{MAX_FIELDS, Malformed};
 use super::storage_key::{MAX_STORAGE_KEY_BYTES, StorageKey};
 

@@ -94,7 +94,7 @@ impl AccessControl {
     /// Like `named`, for the changes that are not permitted in `by-key`.
     pub(crate) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
         let dir = self.inodes.node(*parent)?;
-        self.inodes.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
+        self.inodes.refuse_reserved_name(dir, name).map(|()| EntryName::new(dir, &**name))
     }
 
     /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.

@@ -78,7 +78,7 @@ impl AccessControl {
             Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
             _ => self.inodes.node(ino).ok()?,
         };
-        self.records.tenant_epoch_of(node).ok().map(|home| home.number)
+        self.records.tenant_epoch_of(node).ok().map(|tenant_epoch| tenant_epoch.number)
     }
 
     /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.

@@ -29,7 +29,11 @@ impl AttributeEditor {
             .change_attribute(UNTIL_XATTR, |file| self.lifetimes.set_retention_of(file, seconds))
             .unwrap_or_else(|| self.attributes.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
-        let file = if self.view.written_for(id).is_empty() { None } else { self.view.attributes(who, id)? };
+        let file = if self.view.writes_under_name_of(id).is_empty() {
+            None
+        } else {
+            self.view.attributes(who, id)?
+        };
         let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();
         self.share_attribute(who, id, UNTIL_XATTR, until.as_deref())
     }
@@ -83,7 +87,7 @@ impl AttributeEditor {
     /// The fast path for a key that is retained already, as most keys of a chat's next turn are. Returns `false` if the
     /// slow path is needed, for example because a value that is staged under the key's name needs the deadline too.
     fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
-        let is_plain = || self.view.written_for(id).is_empty();
+        let is_plain = || self.view.writes_under_name_of(id).is_empty();
         let may_write = |file: &_, attr| {
             if self.access.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
                 return self.access.may_access(&caller.credentials, id, file, attr, WRITE);

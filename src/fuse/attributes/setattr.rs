@@ -86,7 +86,7 @@ impl AttributeEditor {
         let answer = move |editor: &Arc<Self>, reply: ReplyAttr, done| {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             editor.tickets.end_retry(who);
-            let attr = editor.view.keeping_length(id, attr, size.is_some());
+            let attr = editor.view.attr_with_length_in_use(id, attr, size.is_some());
             let key = editor.key_with_outdated_entry(id, &set);
             let later = Arc::clone(editor);
             editor.scheduler.after_forgetting_or(
@@ -139,7 +139,7 @@ impl AttributeEditor {
             return Ok(());
         }
         let attr = self.view.attr_of(id, who)?.attr;
-        let left = set_id::changed_by(who, attr.perm.into(), attr.gid);
+        let left = set_id::mode_after_write(who, attr.perm.into(), attr.gid);
         let mode = Some(left).filter(|left| *left != u32::from(attr.perm));
         self.set_attributes(who, id, &SetAttr { mode, ..UNCHANGED })
     }
@@ -195,9 +195,9 @@ impl AttributeEditor {
             // The disk clears set-id bits by root's rules. Set-group-id must also go if the caller is not in the group.
             let attr = self.view.attr_of(id, who)?.attr;
             let mode = u32::from(attr.perm);
-            let is_taken =
-                attr.kind == FileType::RegularFile && set_id::shared_by(who, mode, attr.gid) != mode;
-            set.mode = is_taken.then(|| set_id::changed_by(who, mode, attr.gid));
+            let is_taken = attr.kind == FileType::RegularFile
+                && set_id::mode_after_acl_change(who, mode, attr.gid) != mode;
+            set.mode = is_taken.then(|| set_id::mode_after_write(who, mode, attr.gid));
         }
         subject
             .file()

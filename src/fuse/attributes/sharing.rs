@@ -59,7 +59,7 @@ impl AttributeEditor {
         if self.view.unpublished(who, id).is_some() {
             return Ok(());
         }
-        self.view.written_for(id).iter().try_for_each(|other| {
+        self.view.writes_under_name_of(id).iter().try_for_each(|other| {
             other.integrity.set_own_attribute(name, false);
             self.copy_attribute(other.file.ignoring_data(), name, value)
         })
@@ -70,7 +70,7 @@ impl AttributeEditor {
         // The store does not notice a change of the ACL, so clear its cached read permission here.
         self.lifetimes.set_known_reader(id, None);
         let own = self.view.unpublished(who, id);
-        let written = self.view.written_for(own.as_ref().map_or(id, |own| own.node));
+        let written = self.view.writes_under_name_of(own.as_ref().map_or(id, |own| own.node));
         let Some(from) = (own.is_some() || !written.is_empty())
             .then(|| self.view.attributes(who, id))
             .transpose()?

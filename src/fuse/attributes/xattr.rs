@@ -171,7 +171,9 @@ impl AttributeEditor {
                 return self.access.group_directories(id);
             }
             _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute()),
-            TTL if !self.records.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute)?.to_string(),
+            TTL if !self.records.is_directory(id) => {
+                ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute)?.to_string()
+            }
             PIN => self.tree.identity(id).map(|_| u8::from(self.records.is_pinned(id)))?.to_string(),
             RETAIN => self.retention(who, id)?.ok_or_else(no_such_attribute)?.to_string(),
             "user.fencefs.digest" => self.tree.identity(id)?.digest.to_string(),
@@ -252,11 +254,16 @@ impl AttributeEditor {
     pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
         let subject = self.view.subject_to_change(who, id)?;
         let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
-        let remove = |subject, name| self.remove_stored_xattr(id, subject, name)?.then_some(()).ok_or_else(no_such_attribute);
+        let remove = |subject, name| {
+            self.remove_stored_xattr(id, subject, name)?.then_some(()).ok_or_else(no_such_attribute)
+        };
         match name {
             ACL_ACCESS => remove(subject, KEPT_ACCESS).and_then(|()| self.share_permissions(who, id)),
             ACL_DEFAULT => remove(subject, KEPT_DEFAULT),
-            RETAIN => self.retention(who, id)?.ok_or_else(no_such_attribute).and_then(|_| self.set_retention(who, id, 0)),
+            RETAIN => self
+                .retention(who, id)?
+                .ok_or_else(no_such_attribute)
+                .and_then(|_| self.set_retention(who, id, 0)),
             TTL => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(no_such_attribute),
             _ if is_reserved_name(name) => Err(read_only_attribute()),
             _ if name.starts_with("user.") => {
@@ -272,8 +279,8 @@ impl AttributeEditor {
             return Ok(None);
         }
         self.mover.migrate(id)?;
-        let home = self.records.tenant_epoch_of(id)?;
-        let _lease = home.fence.enter(home.epoch)?;
+        let tenant_epoch = self.records.tenant_epoch_of(id)?;
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         change().map(Some)
     }
 
@@ -312,13 +319,17 @@ impl AttributeEditor {
             self.disk.note_acls();
         }
         match name {
-            ACL_DEFAULT => return self.write_stored_xattr(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set),
-            _ if acl.is_trivial() && !self.is_root_or_tenant_dir(id) => drop(self.remove_stored_xattr(id, subject, KEPT_ACCESS)?),
+            ACL_DEFAULT => {
+                return self.write_stored_xattr(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set);
+            }
+            _ if acl.is_trivial() && !self.is_root_or_tenant_dir(id) => {
+                drop(self.remove_stored_xattr(id, subject, KEPT_ACCESS)?)
+            }
             _ => self.write_stored_xattr(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
         }
         // The mode's permission bits must mirror the ACL's entries for the owner, the mask and others.
         let attr = os::stat(&*self.view.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
-        let mode = set_id::shared_by(who, attr.mode, attr.gid) & 0o7000 | acl.to_mode_bits();
+        let mode = set_id::mode_after_acl_change(who, attr.mode, attr.gid) & 0o7000 | acl.to_mode_bits();
         self.set_attributes(who, id, &SetAttr { mode: Some(mode), ..UNCHANGED })
     }
 
@@ -342,12 +353,12 @@ impl AttributeEditor {
             {
                 Ok(())
             }
-            Subject::Staged(writing) => self.tree.require_epoch(&writing.home, epoch),
+            Subject::Staged(writing) => self.tree.require_epoch(&writing.tenant_epoch, epoch),
             // An in-place edit is visible at once, so the epoch is checked now, before the first write.
             _ => {
                 let open =
                     self.opens.node(id).filter(|open| open.is_written()).ok_or_else(read_only_attribute)?;
-                self.tree.require_epoch(&open.home, epoch)
+                self.tree.require_epoch(&open.tenant_epoch, epoch)
             }
         }
     }

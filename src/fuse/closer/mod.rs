@@ -12,7 +12,7 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::unfinished::Put;
-use crate::fuse::kernel_cache::{KernelCache, Stale};
+use crate::fuse::kernel_cache::{KernelCache, StaleEntry};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::{Handle, NO_FLUSH_BIT, OpenFileTable};
 use crate::fuse::publisher::ValuePublisher;
@@ -128,23 +128,28 @@ impl FileCloser {
             }
             Ok((flushed?, refusal))
         };
-        let answer =
-            move |closer: &Arc<Self>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
-                Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
-                Ok((stale, _)) => {
-                    closer.publisher.note_put_closed(&value, attr.size_bytes);
-                    let later = Arc::clone(closer);
-                    let answer = move || {
-                        later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
-                    };
-                    closer.cache.after_forgetting(stale, answer);
-                }
-                Err(e) => {
-                    log::info!("a value was not published: {e}");
-                    closer.publisher.fail(&value, &e);
-                    reply.error(errno(&e));
-                }
-            };
+        let answer = move |closer: &Arc<Self>,
+                           reply: ReplyEmpty,
+                           done: Result<(StaleEntry, Option<Error>)>| match done {
+            Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
+            Ok((stale, _)) => {
+                closer.publisher.note_put_closed(&value, attr.size_bytes);
+                let later = Arc::clone(closer);
+                let answer = move || {
+                    later.cache.after_catching_up(
+                        &value.tenant_epoch,
+                        Vec::new(),
+                        Box::new(move || reply.ok()),
+                    )
+                };
+                closer.cache.after_forgetting(stale, answer);
+            }
+            Err(e) => {
+                log::info!("a value was not published: {e}");
+                closer.publisher.fail(&value, &e);
+                reply.error(errno(&e));
+            }
+        };
         let work = if frees_room { Work::Free } else { Work::Change };
         self.scheduler.schedule(self, Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
     }
@@ -160,7 +165,12 @@ impl FileCloser {
             return writing.integrity.check_whole().err();
         }
         let at = writing.place();
-        self.writer.lack_of_room(&writing.home, writing.node, attr, self.records.child(at.dir, &at.name))
+        self.writer.admission_error(
+            &writing.tenant_epoch,
+            writing.node,
+            attr,
+            self.records.child(at.dir, &at.name),
+        )
     }
 
     /// Does the work of a FLUSH for a written value. `attr` has the file's attributes from when the request arrived.
@@ -170,7 +180,7 @@ impl FileCloser {
         opened_by: u32,
         writing: &Arc<PendingWrite>,
         attr: &Attr,
-    ) -> Result<Stale> {
+    ) -> Result<StaleEntry> {
         if writing.state(Write::is_staged_under_name)
             && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
                 == Action::Publish
@@ -235,7 +245,11 @@ impl FileCloser {
     }
 
     /// Ends a handle, and then tells `done` which entry the kernel must forget.
-    pub(super) fn release_handle(self: &Arc<Self>, number: u64, done: impl FnOnce(Stale) + Send + 'static) {
+    pub(super) fn release_handle(
+        self: &Arc<Self>,
+        number: u64,
+        done: impl FnOnce(StaleEntry) + Send + 'static,
+    ) {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
         // Only the last close of a value that no FLUSH has decided depends on its content.
         let is_undecided = |write: &Write| write.is_staged() && !write.is_deferred();
@@ -269,6 +283,10 @@ impl FileCloser {
         let work = if action == Action::Publish { Work::Change } else { Work::Free };
         let closer = Arc::clone(self);
         let finish = move || closer.workers.pace().of(|| done(closer.publisher.finish(&handle, action)));
-        if is_slow || !self.workers.is_quick() { self.workers.run_as(work, finish) } else { finish() }
+        if is_slow || !self.workers.may_change_on_event_loop() {
+            self.workers.run_as(work, finish)
+        } else {
+            finish()
+        }
     }
 }

@@ -73,7 +73,11 @@ tables!(Aliases { by_name, pool });
 
 impl Default for Aliases {
     fn default() -> Self {
-        Aliases { by_name: Mutex::default(), pool: Pool::on_demand(CUT_OFF, MOST_CUT_OFFS), mount: OnceLock::new() }
+        Aliases {
+            by_name: Mutex::default(),
+            pool: Pool::on_demand(CUT_OFF, MOST_CUT_OFFS),
+            mount: OnceLock::new(),
+        }
     }
 }
 
@@ -130,7 +134,8 @@ impl Descriptors for WeakMount {
             return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
         };
         Arc::clone(&revoker).aliases.pool.run(move || {
-            let revoke = |holder: &Holder| revoker.call_alias(AliasTarget::Earlier(INodeNo(holder.inode)), &route);
+            let revoke =
+                |holder: &Holder| revoker.call_alias(AliasTarget::Earlier(INodeNo(holder.inode)), &route);
             done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
         });
     }
@@ -178,17 +183,24 @@ impl DescriptorRevoker {
     }
 
     /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
-    fn cut_off(self: &Arc<Self>, id: NodeId, state: &Arc<StagedState>, means: CutOffMethod, route: MountRoute) -> bool {
+    fn cut_off(
+        self: &Arc<Self>,
+        id: NodeId,
+        state: &Arc<StagedState>,
+        means: CutOffMethod,
+        route: MountRoute,
+    ) -> bool {
         let Some(open) = self.opens.node(id) else { return true };
         let cut = &open.uses.cut;
         cut.cause.get_or_init(|| Arc::clone(state));
         // Without passthrough the daemon fails the reads itself.
-        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == CutOffMethod::Revoke {
+        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == CutOffMethod::Revoke
+        {
             cut.is_revoked.store(true, Ordering::SeqCst);
         }
         let is_revoked = cut.is_revoked.load(Ordering::SeqCst);
-        let is_done =
-            is_revoked || means == CutOffMethod::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
+        let is_done = is_revoked
+            || means == CutOffMethod::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
         if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
             return is_revoked;
         }
@@ -201,13 +213,13 @@ impl DescriptorRevoker {
                     log::warn!(
                         "a discarded value of tenant {} is emptied because its room is needed; the programs that have \
                          it open get EIO",
-                        open.home.tenant
+                        open.tenant_epoch.tenant
                     );
                     cut.is_revoked.store(true, Ordering::SeqCst);
                 }
                 (Err(e), _) => {
                     if !cut.has_failed.swap(true, Ordering::SeqCst) {
-                        log::warn!("cannot stop a writer of tenant {}, whose file may go on growing: {e}", open.home.tenant);
+                        log::warn!("cannot stop a writer of tenant {}, whose file may go on growing: {e}", open.tenant_epoch.tenant);
                     }
                     std::thread::sleep(RETRY_PAUSE);
                 }
@@ -288,7 +300,7 @@ fn call_in_isolated_thread(
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(HELD_THREADS.to_owned());
         let running = thread
-            .spawn_scoped(scope, || device.part_keeping(kept.unwrap_or(device)).map(|()| call()))
+            .spawn_scoped(scope, || device.unshare_keeping(kept.unwrap_or(device)).map(|()| call()))
             .map_err(failed)?;
         let called =
             running.join().map_err(|_| Error::new(Kind::Io(libc::EIO), "a thread has panicked"))??;

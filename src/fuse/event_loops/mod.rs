@@ -108,7 +108,8 @@ pub(super) fn start<F: Filesystem>(
 /// Whether some event loop is free or waits only for a processor. Also true if all loops have ended.
 fn is_any_free(event_loops: &EventLoops) -> bool {
     let loops = proc_task::event_loops();
-    loops.is_empty() || loops.iter().any(|one| event_loops.workers.standby().has(one) || !one.is_held_up())
+    loops.is_empty()
+        || loops.iter().any(|one| event_loops.workers.standby().is_standing_by(one) || !one.is_blocked())
 }
 
 /// Starts one more event loop. A fuser session needs an INIT, which the kernel sends only once, so a socket fakes it.

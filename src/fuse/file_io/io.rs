@@ -131,11 +131,11 @@ impl FileIo {
         let handle = self.opens.require_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.admitted()?;
-        self.opens.activity.note(handle.open.home.number, Instant::now());
+        self.opens.activity.note(handle.open.tenant_epoch.number, Instant::now());
         let at = if request.has(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
         self.room_to_write(&handle, file, at, data.len() as u64)?;
         if may_evict && handle.edited().is_none() {
-            self.capacity.make_room_to_write(handle.open.home.number, data.len() as u64);
+            self.capacity.make_room_to_write(handle.open.tenant_epoch.number, data.len() as u64);
         }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
         let pages = tracked.as_deref().copied().flatten();
@@ -157,7 +157,9 @@ impl FileIo {
             write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
         };
         let written = match may_evict {
-            true => self.capacity.write_as_room_comes(handle.open.home.number, data.len() as u64, write),
+            true => {
+                self.capacity.write_as_room_comes(handle.open.tenant_epoch.number, data.len() as u64, write)
+            }
             false => write(),
         };
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
@@ -246,7 +248,7 @@ impl FileIo {
         self.room_to_write(&target, file, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
-        let copied = self.capacity.within_filesystem_quota(target.open.home.number, copy);
+        let copied = self.capacity.within_filesystem_quota(target.open.tenant_epoch.number, copy);
         // Only a disk error fails the value. After any other error, programs fall back to write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()

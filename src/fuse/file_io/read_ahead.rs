@@ -115,8 +115,10 @@ impl FileIo {
         let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.view.content_attr(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
         // An open with O_RDWR flags the record, which sets its ctime. So until the first edit, an old mtime is enough.
-        let shows_next_write = is_older_than_precision(ctime, now) || !was_edited && is_older_than_precision(mtime, now);
-        let reader = Reader { stream, tenant: handle.open.home.number, size_bytes, ctime, mtime, was_edited };
+        let shows_next_write =
+            is_older_than_precision(ctime, now) || !was_edited && is_older_than_precision(mtime, now);
+        let reader =
+            Reader { stream, tenant: handle.open.tenant_epoch.number, size_bytes, ctime, mtime, was_edited };
         // A writer that has set these times is either still open now, or has written all its data.
         (shows_next_write && self.is_at_rest(handle)).then_some(reader)
     }
@@ -216,7 +218,10 @@ mod tests {
     #[test]
     fn a_ctime_that_the_next_write_could_repeat_proves_nothing() {
         let has_passed_at = |nsec, ms| {
-            is_older_than_precision(Timespec { sec: 5, nsec }, SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
+            is_older_than_precision(
+                Timespec { sec: 5, nsec },
+                SystemTime::UNIX_EPOCH + Duration::from_millis(ms),
+            )
         };
         assert_eq!([4000, 5010, 5030].map(|ms| has_passed_at(1, ms)), [false, false, true]);
         assert_eq!([5030, 6010, 6030].map(|ms| has_passed_at(0, ms)), [false, false, true]);

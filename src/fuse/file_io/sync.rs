@@ -7,7 +7,7 @@ use fuser::FileHandle;
 
 use super::FileIo;
 use crate::error::Result;
-use crate::fuse::kernel_cache::Stale;
+use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::Plan;
 use crate::fuse::writes::state::{Event, Write};
@@ -26,14 +26,14 @@ impl FileIo {
             Err(e) => return reply(Err(e)),
         };
         let run = move |io: &Arc<Self>, _: &Reply| io.sync_handle(&handle, data_only);
-        let answer = |io: &Arc<Self>, reply: Reply, done: Result<Stale>| match done {
+        let answer = |io: &Arc<Self>, reply: Reply, done: Result<StaleEntry>| match done {
             Ok(stale) => io.scheduler.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
             Err(e) => reply(Err(e)),
         };
         self.scheduler.schedule(self, Plan::change(true), reply, run, answer);
     }
 
-    fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {
+    fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<StaleEntry> {
         let Some(writing) = handle.write() else {
             return self
                 .attributes

@@ -52,7 +52,7 @@ impl FileIo {
         };
         let range = from.offset..from.offset.saturating_add(size.into());
         let now = Instant::now();
-        self.opens.activity.note(handle.open.home.number, now);
+        self.opens.activity.note(handle.open.tenant_epoch.number, now);
         let (stream, pattern) = match flags {
             Some(flags) if flags & libc::O_DIRECT == 0 => {
                 return self.serve_buffered(handle, from.offset, size, false, reply);

@@ -390,7 +390,7 @@ impl HandOver {
         self.virtual_files.abandon(SETTLE_WAIT);
         self.workers.settle(SETTLE_WAIT);
         self.held.pass_on();
-        for (tid, flags) in self.retries.walking_opens() {
+        for (tid, flags) in self.retries.opens_being_retried() {
             self.inodes.note_refused_open(tid, flags.0);
         }
         self.gate.pass_on(&self.inodes, !kernel::lacks(Feature::Resend));

@@ -82,7 +82,7 @@ impl Incarnation {
 }
 
 /// The ESTALE error for a handle, a readdir cookie or an inode that an earlier daemon gave out.
-pub(in crate::fuse) fn of_an_earlier_daemon() -> Error {
+pub(in crate::fuse) fn earlier_daemon_error() -> Error {
     Error::new(Kind::Stale, "the file was opened before the daemon restarted (open it again)")
 }
 

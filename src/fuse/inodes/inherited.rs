@@ -150,7 +150,8 @@ impl InheritedInodes {
                 None => places.put(number, &target),
             }
         }
-        let first_state = |at| if places.is_current(at) { AdoptionState::Pending } else { AdoptionState::Struck };
+        let first_state =
+            |at| if places.is_current(at) { AdoptionState::Pending } else { AdoptionState::Struck };
         let by_position: Vec<AdoptionState> = (0..places.end()).map(first_state).collect();
         let pending = by_position.iter().filter(|state| **state == AdoptionState::Pending).count();
         let mut known = InheritedInodes {

@@ -21,7 +21,7 @@ use fuser::INodeNo;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_BIT, of_an_earlier_daemon};
+use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_BIT, earlier_daemon_error};
 use crate::fuse::inodes::inherited::{InheritedInodes, MakeDirectory};
 use crate::fuse::inodes::journal::Journal;
 use crate::fuse::inodes::puts::Puts;
@@ -172,7 +172,7 @@ impl Inodes {
         if self.virtual_number(ino).is_some() {
             return Err(Error::new(Kind::NotPermitted, "this operation is not permitted inside .fencefs"));
         }
-        Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(of_an_earlier_daemon)
+        Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(earlier_daemon_error)
     }
 
     /// The node of an inode number that is not a virtual file's, or [`NOWHERE`] if the number is no longer valid.

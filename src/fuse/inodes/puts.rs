@@ -12,7 +12,7 @@ use crate::fuse::inodes::Inodes;
 use crate::fuse::inodes::journal::Journal;
 use crate::fuse::inodes::lines::Line;
 use crate::fuse::inodes::put_name::PutName;
-use crate::fuse::inodes::unfinished::{PutChange, Loss, DirectoryMove, Put, UnfinishedPuts};
+use crate::fuse::inodes::unfinished::{DirectoryMove, Loss, Put, PutChange, UnfinishedPuts};
 use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
 use crate::store::tree::KeyTree;

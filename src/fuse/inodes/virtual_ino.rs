@@ -117,7 +117,7 @@ impl Inodes {
     }
 
     /// Fails with EPERM if `name` is the reserved `.fencefs`.
-    pub(crate) fn unreserved(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn refuse_reserved_name(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         if self.reserves(parent, name) {
             Err(Error::new(Kind::NotPermitted, "the name .fencefs is reserved here"))
         } else {

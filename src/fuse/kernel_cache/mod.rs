@@ -89,7 +89,7 @@ use crate::workers::pool::Job;
 use crate::workers::request::carry;
 
 /// An entry that the kernel must forget before a request is answered.
-pub(super) type Stale = Option<EntryName>;
+pub(super) type StaleEntry = Option<EntryName>;
 /// A queue of invalidations. `None` while no kernel is connected.
 type Queue = Mutex<Option<Arc<Lanes>>>;
 
@@ -142,8 +142,8 @@ pub(super) fn longest_ttl(invalidation: Feature) -> Duration {
     if kernel::lacks(invalidation) { NO_CACHE } else { CACHE_TTL }
 }
 
-fn is_closed(home: &TenantEpoch) -> bool {
-    home.fence.closed_towards().is_some()
+fn is_closed(tenant_epoch: &TenantEpoch) -> bool {
+    tenant_epoch.fence.closed_towards().is_some()
 }
 
 impl KernelCache {
@@ -245,15 +245,15 @@ impl KernelCache {
     ///
     /// Each invalidation needs its directory's lock in the kernel, and gets it no more often than any one writer. So the
     /// writers must wait at a point where they hold no lock, or the queue would grow for as long as they write.
-    pub(super) fn after_catching_up(&self, home: &TenantEpoch, linked: Vec<EntryName>, then: Job) {
-        let lane = Some(home.number);
+    pub(super) fn after_catching_up(&self, tenant_epoch: &TenantEpoch, linked: Vec<EntryName>, then: Job) {
+        let lane = Some(tenant_epoch.number);
         let awaited = self.awaited.lock().clone();
         let unawaited = self.unawaited.lock().clone();
         let Some((awaited, unawaited)) = awaited.zip(unawaited) else { return then() };
         let values = linked.len().max(1);
         let own: Vec<_> = linked.into_iter().map(|at| (self.inodes.number(at.dir), at.name)).collect();
         let own = (!own.is_empty()).then_some(Invalidation::Entries(own));
-        if is_closed(home) {
+        if is_closed(tenant_epoch) {
             // The directory may be locked for as long as the removal takes.
             own.into_iter().for_each(|entries| unawaited.push(lane, entries));
             return then();
@@ -284,7 +284,11 @@ impl KernelCache {
         let (Invalidation::Entry { parent: ino, .. } | Invalidation::Inode { ino }) = invalidation else {
             return None;
         };
-        self.inodes.node(*ino).and_then(|id| self.records.tenant_epoch_of(id)).ok().map(|home| home.number)
+        self.inodes
+            .node(*ino)
+            .and_then(|id| self.records.tenant_epoch_of(id))
+            .ok()
+            .map(|tenant_epoch| tenant_epoch.number)
     }
 
     /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
@@ -296,11 +300,11 @@ impl KernelCache {
 
     /// Whether a removal has closed the fence of a node's tenant.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.records.tenant_epoch_of(id).is_ok_and(|home| is_closed(&home))
+        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_closed(&tenant_epoch))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
-    pub(super) fn after_forgetting(&self, stale: Stale, then: impl FnOnce() + Send + 'static) {
+    pub(super) fn after_forgetting(&self, stale: StaleEntry, then: impl FnOnce() + Send + 'static) {
         let Some(entry) = stale else { return then() };
         let parent = self.inodes.number(entry.dir);
         let name = entry.name.clone();
@@ -473,12 +477,12 @@ mod tests {
     fn closes_wait_for_invalidations_while_too_many_are_queued() {
         let (_dir, fs) = quiet();
         let kernel = listen(&fs.cache.awaited);
-        let home = fs.store.home_of(fs.inodes.top()).unwrap();
+        let tenant_epoch = fs.store.home_of(fs.inodes.top()).unwrap();
         let _stuck = fall_behind(&fs.cache, MOST_QUEUED + 3 * AWAITED_PER_CLOSE);
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
             let reply = reply.clone();
-            fs.cache.after_catching_up(&home, Vec::new(), Box::new(move || reply.send(n).unwrap()));
+            fs.cache.after_catching_up(&tenant_epoch, Vec::new(), Box::new(move || reply.send(n).unwrap()));
         }
         assert_eq!(answers.try_iter().collect::<Vec<_>>(), [3], "the first three have shortened the queue");
         let is_answer = |next| matches!(next, Invalidation::Then(_));

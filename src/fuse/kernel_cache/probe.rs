@@ -183,7 +183,7 @@ fn stat(root: &OwnedFd, name: &str) -> Result<()> {
 fn call_on_isolated_thread(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
     let call = || {
         // Before Linux 5.9 the thread cannot close its copies, and goes on with them.
-        drop(Number::of(root.as_fd()).part_keeping_only());
+        drop(Number::of(root.as_fd()).unshare_keeping_only());
         calls();
     };
     std::thread::scope(|threads| {

@@ -64,7 +64,8 @@ impl RecordLender {
             }
             let lent = pace.of(|| self.published_in(dir, name)?.map_or(Ok(None), lend));
             channel.is_cold.fetch_or(!pace.is_quick(), Ordering::Relaxed);
-            results[place] = self.errno_counting_miss(dir, name, lent).map(|file| files.push(file)).map(|()| false);
+            results[place] =
+                self.errno_counting_miss(dir, name, lent).map(|file| files.push(file)).map(|()| false);
             if results[place] == Err(libc::EAGAIN) {
                 break;
             }
@@ -95,7 +96,7 @@ impl RecordLender {
 
     /// The value under a name. Fails while the name is being written, since what a caller sees then depends on who it is.
     fn published_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
-        self.inodes.unreserved(dir, name)?;
+        self.inodes.refuse_reserved_name(dir, name)?;
         if !self.writes.at(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }
@@ -103,7 +104,12 @@ impl RecordLender {
     }
 
     /// Turns the outcome for a name into its errno, and counts a miss.
-    fn errno_counting_miss<T>(&self, dir: NodeId, name: &[u8], found: Result<Option<T>>) -> std::result::Result<T, i32> {
+    fn errno_counting_miss<T>(
+        &self,
+        dir: NodeId,
+        name: &[u8],
+        found: Result<Option<T>>,
+    ) -> std::result::Result<T, i32> {
         let found = found.map_err(|_| libc::EAGAIN)?;
         found.ok_or(libc::ENOENT).inspect_err(|_| self.hits.count_batched_miss(dir, name))
     }

@@ -24,7 +24,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::Answer;
-use crate::os::lending::{self, Users};
+use crate::os::lending::{self, LendingNamespace};
 use crate::os::{Handles, process};
 use crate::store::refused_loans::LoanRefusal;
 use crate::sync::{Mutex, spawn};
@@ -79,7 +79,8 @@ impl Channel {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Whether the client has closed the channel. After a mere shutdown it may still have an unread message, which counts.
+    /// Whether the client has closed or shut down the channel, and no message is unread. Unread descriptors still count
+    /// towards the tenant's limit.
     fn is_closed(&self) -> bool {
         let mut own = [PollFd::new(&self.socket, PollFlags::empty())];
         poll(&mut own, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
@@ -156,7 +157,7 @@ impl Channels {
 
 impl RecordLender {
     /// Turns lending on, unless the store's mount cannot be made safe for it.
-    pub(crate) fn start_lending(&self, users: &Users) -> Result<()> {
+    pub(crate) fn start_lending(&self, users: &LendingNamespace) -> Result<()> {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
@@ -176,9 +177,9 @@ impl RecordLender {
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
     pub(crate) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
-        let home =
+        let tenant_epoch =
             self.handles_for(who, ino).and_then(|_| self.records.tenant_epoch_of(self.inodes.node(ino)?));
-        let number = match home.and_then(|home| self.channels.begin(home.number)) {
+        let number = match tenant_epoch.and_then(|tenant_epoch| self.channels.begin(tenant_epoch.number)) {
             Ok(number) => number,
             Err(e) => return reply.answer(Err(e)),
         };
@@ -243,6 +244,10 @@ impl RecordLender {
 
     /// Whether a socket is being bound. That takes requests which only this daemon can answer.
     pub(crate) fn is_binding(&self) -> bool {
-        self.channels.all.lock().values().any(|(_, stage)| matches!(stage, ChannelStage::Unbound | ChannelStage::Bound))
+        self.channels
+            .all
+            .lock()
+            .values()
+            .any(|(_, stage)| matches!(stage, ChannelStage::Unbound | ChannelStage::Bound))
     }
 }

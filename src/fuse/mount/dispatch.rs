@@ -59,7 +59,7 @@ use fuser::{
 use super::in_hand::{Dispatcher, RequestGuard};
 use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
 use crate::control::request_times::Operation;
-use crate::control::stand_in::Asked;
+use crate::control::stand_in::RequestKind;
 use crate::control::{find_ioctl, ioctl, link_ioctl, retain_ioctl};
 use crate::error::Result;
 use crate::fuse::Inode;
@@ -71,7 +71,7 @@ use crate::fuse::attributes::xattr::kind_of_attribute;
 use crate::fuse::caller::Caller;
 use crate::fuse::cut_off::CAPABILITY;
 use crate::fuse::loads::RecordLender;
-use crate::fuse::locked_dirs::Locked;
+use crate::fuse::locked_dirs::LockedRequest;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::namespace::dirs::NewEntry;
 use crate::fuse::open_files::mapped_pages::Source;
@@ -95,10 +95,15 @@ use crate::fuse::at_rest;
 
 impl RequestGuard<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
-    fn caller_with_locks(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
+    fn caller_with_locks(&self, req: &Request, dirs: [INodeNo; 2]) -> LockedRequest {
         let who = self.counted_caller(req);
         let may_retry = !self.tickets.has_ticket(who);
-        Locked { who: self.tickets.arrive(who, Call::Other, NOWHERE), dirs, may_retry, call: Call::Other }
+        LockedRequest {
+            who: self.tickets.arrive(who, Call::Other, NOWHERE),
+            dirs,
+            may_retry,
+            call: Call::Other,
+        }
     }
 
     /// The caller of a request that is never part of a retry.
@@ -118,9 +123,9 @@ impl RequestGuard<'_> {
     }
 
     /// The caller of a request that creates a file, with the owner that the file gets.
-    fn creator(&self, req: &Request, parent: INodeNo, owner: Owner) -> Locked {
+    fn creator(&self, req: &Request, parent: INodeNo, owner: Owner) -> LockedRequest {
         let locked = self.caller_with_locks(req, [parent; 2]);
-        Locked { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
+        LockedRequest { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
     }
 
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
@@ -146,7 +151,14 @@ impl RequestGuard<'_> {
     }
 
     /// MKDIR, MKNOD or SYMLINK.
-    fn make_entry(&self, locked: Locked, at: RequestName, what: NewEntry, mode: NewMode, reply: ReplyEntry) {
+    fn make_entry(
+        &self,
+        locked: LockedRequest,
+        at: RequestName,
+        what: NewEntry,
+        mode: NewMode,
+        reply: ReplyEntry,
+    ) {
         self.note_new_name(locked.who, &at, NewName::Exclusive);
         let backlog = matches!(what, NewEntry::Directory)
             .then(|| self.store.mover().backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
@@ -237,7 +249,7 @@ impl Filesystem for Dispatcher {
         let fs = self.begin("getattr", Operation::Getattr, ino);
         let who = fs.caller_at(req, Call::Inspect, ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
-            screen!(fs, req, reply, Asked::Getattr, About::Inode(ino));
+            screen!(fs, req, reply, RequestKind::Getattr, About::Inode(ino));
             return reply.answer(fs.resolver.attr_of_inherited(who, ino));
         }
         fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |resolver, reply| {
@@ -266,7 +278,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin("setattr", Operation::Setattr, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Setattr, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Setattr, About::Inode(ino));
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
         fs.attribute_editor.setattr(fs.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
     }
@@ -274,7 +286,7 @@ impl Filesystem for Dispatcher {
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let fs = self.begin("readlink", Operation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Readlink, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Readlink, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
         let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.readlink(who, ino);
         fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
@@ -295,7 +307,7 @@ impl Filesystem for Dispatcher {
         if let Some(socket) = fs.lender.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
-        screen!(fs, req, reply, Asked::Mknod, About::NewName(&RequestName::new(parent, name), File));
+        screen!(fs, req, reply, RequestKind::Mknod, About::NewName(&RequestName::new(parent, name), File));
         let locked = fs.creator(req, parent, owner);
         let name = RequestName::new(parent, name);
         fs.make_entry(locked, name, NewEntry::Node, NewMode { mode, umask }, reply);
@@ -312,7 +324,13 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin("mkdir", Operation::Mkdir, parent);
-        screen!(fs, req, reply, Asked::Mkdir, About::NewName(&RequestName::new(parent, name), Directory));
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Mkdir,
+            About::NewName(&RequestName::new(parent, name), Directory)
+        );
         let locked = fs.creator(req, parent, owner);
         let name = RequestName::new(parent, name);
         fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
@@ -320,7 +338,7 @@ impl Filesystem for Dispatcher {
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin("unlink", Operation::Unlink, parent);
-        screen!(fs, req, reply, Asked::Unlink, About::Name(&RequestName::new(parent, name)));
+        screen!(fs, req, reply, RequestKind::Unlink, About::Name(&RequestName::new(parent, name)));
         let stand_in = fs.stand_in.clone();
         fs.remove_entry(req, RequestName::new(parent, name), reply, move |editor, who, name| {
             if let Some(screen) = &stand_in {
@@ -332,7 +350,7 @@ impl Filesystem for Dispatcher {
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let fs = self.begin("rmdir", Operation::Rmdir, parent);
-        screen!(fs, req, reply, Asked::Rmdir, About::Name(&RequestName::new(parent, name)));
+        screen!(fs, req, reply, RequestKind::Rmdir, About::Name(&RequestName::new(parent, name)));
         fs.remove_entry(req, RequestName::new(parent, name), reply, DirectoryEditor::rmdir);
     }
 
@@ -347,7 +365,13 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin("symlink", Operation::Other, parent);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
-        screen!(fs, req, reply, Asked::Symlink, About::NewName(&RequestName::new(parent, name), Symlink));
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Symlink,
+            About::NewName(&RequestName::new(parent, name), Symlink)
+        );
         let locked = fs.creator(req, parent, owner);
         let name = RequestName::new(parent, name);
         fs.make_entry(locked, name, link, NewMode { mode: 0o777, umask: 0 }, reply);
@@ -365,8 +389,14 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin("rename", Operation::Rename, parent);
-        screen!(fs, req, reply, Asked::Rename, About::Name(&RequestName::new(parent, name)));
-        screen!(fs, req, reply, Asked::Rename, About::NewName(&RequestName::new(newparent, newname), File));
+        screen!(fs, req, reply, RequestKind::Rename, About::Name(&RequestName::new(parent, name)));
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Rename,
+            About::NewName(&RequestName::new(newparent, newname), File)
+        );
         let locked = fs.caller_with_locks(req, [parent, newparent]);
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
@@ -390,7 +420,13 @@ impl Filesystem for Dispatcher {
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let fs = self.begin("link", Operation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Link, About::NewName(&RequestName::new(newparent, newname), File));
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Link,
+            About::NewName(&RequestName::new(newparent, newname), File)
+        );
         let locked = fs.caller_with_locks(req, [newparent; 2]);
         let new = RequestName::new(newparent, newname);
         fs.note_new_name(locked.who, &new, NewName::Exclusive);
@@ -399,7 +435,7 @@ impl Filesystem for Dispatcher {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let fs = self.begin("open", Operation::Open, ino);
-        screen!(fs, req, reply, Asked::Open, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Open, About::Inode(ino));
         let flags = Flags(flags.0);
         let opener = Arc::clone(&fs.opener);
         let who = fs.caller_at(req, Call::Open(flags), ino);
@@ -419,7 +455,7 @@ impl Filesystem for Dispatcher {
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         let fs = self.begin("access", Operation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Access, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Access, About::Inode(ino));
         let who = fs.caller_at(req, Call::Inspect, ino);
         let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.check_root_access(who, ino, mask);
         fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
@@ -441,13 +477,17 @@ impl Filesystem for Dispatcher {
         let name = RequestName::new(parent, name);
         // The kernel leaves these flags out of an OPEN.
         let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
-        let locked = Locked { call, ..fs.creator(req, parent, owner) };
+        let locked = LockedRequest { call, ..fs.creator(req, parent, owner) };
         let who = Caller { call, ..locked.who };
         let screened = match &fs.stand_in {
             None => Some(reply),
-            Some(screen) => {
-                screen.screen(who, Asked::Create, About::NewName(&name, File), reply, ReplyCreate::error)
-            }
+            Some(screen) => screen.screen(
+                who,
+                RequestKind::Create,
+                About::NewName(&name, File),
+                reply,
+                ReplyCreate::error,
+            ),
         };
         let Some(reply) = screened else { return };
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
@@ -473,7 +513,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let fs = self.begin("tmpfile", Operation::Create, parent);
-        screen!(fs, req, reply, Asked::Tmpfile, About::Inode(parent));
+        screen!(fs, req, reply, RequestKind::Tmpfile, About::Inode(parent));
         let opener = Arc::clone(&fs.opener);
         let locked = fs.creator(req, parent, owner);
         fs.store.namespace().note_value_created(locked.who.tid);
@@ -494,7 +534,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyData,
     ) {
         let fs = self.begin("read", Operation::Read, ino);
-        screen!(fs, req, reply, Asked::Read, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Read, About::Inode(ino));
         let from = Position { fh, offset };
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
@@ -520,13 +560,13 @@ impl Filesystem for Dispatcher {
         reply: ReplyWrite,
     ) {
         let fs = self.begin("write", Operation::Write, ino);
-        screen!(fs, req, reply, Asked::Write, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Write, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 let who = fs.caller(req);
                 if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
                     && let Some(handle) = fs.opens.handle(fh.0)
-                    && let Err(e) = set_id::drop_from(who, handle.file.ignoring_data())
+                    && let Err(e) = set_id::clear_set_id_bits(who, handle.file.ignoring_data())
                 {
                     return reply.error(errno(&e));
                 }
@@ -548,7 +588,7 @@ impl Filesystem for Dispatcher {
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
         let fs = self.begin("flush", Operation::Flush, ino);
-        screen!(fs, req, reply, Asked::Flush, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Flush, About::Inode(ino));
         let who = fs.caller(req);
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
@@ -569,7 +609,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin("release", Operation::Release, ino);
-        screen!(fs, req, reply, Asked::Release, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Release, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.release_file(fh, reply))
@@ -580,7 +620,7 @@ impl Filesystem for Dispatcher {
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin("fsync", Operation::Fsync, ino);
-        screen!(fs, req, reply, Asked::Fsync, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Fsync, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
             Inode::Virtual(_) => reply.ok(),
@@ -595,7 +635,7 @@ impl Filesystem for Dispatcher {
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let fs = self.begin("readdir", Operation::Readdir, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Readdir, About::Inode(ino));
         fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
     }
 
@@ -609,19 +649,19 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin("readdirplus", Operation::Readdir, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Readdir, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Readdir, About::Inode(ino));
         fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = self.begin("fsyncdir", Operation::Fsync, ino);
-        screen!(fs, req, reply, Asked::Fsyncdir, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Fsyncdir, About::Inode(ino));
         fs.scheduler.on_pool(&fs.publisher, Work::Change, reply, ValuePublisher::sync_directories);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.begin("statfs", Operation::Other, ino);
-        screen!(fs, req, reply, Asked::Statfs, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Statfs, About::Inode(ino));
         fs.view.statfs(ino, reply);
     }
 
@@ -636,7 +676,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin("setxattr", Operation::Other, ino);
-        screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
@@ -660,7 +700,7 @@ impl Filesystem for Dispatcher {
             return at_rest::answer_with_tables(&*fs, size, reply);
         }
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Getxattr, About::Inode(ino));
         if name == CAPABILITY && size == 0 && fs.revoker.write_refusal(ino).is_some() {
             return reply.size(1);
         }
@@ -680,7 +720,7 @@ impl Filesystem for Dispatcher {
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let fs = self.begin("listxattr", Operation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, Asked::Getxattr, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Getxattr, About::Inode(ino));
         fs.attribute_editor.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
     }
 
@@ -689,7 +729,7 @@ impl Filesystem for Dispatcher {
         if let Some(refusal) = fs.revoker.write_refusal(ino).filter(|_| name == CAPABILITY) {
             return reply.error(errno(&refusal));
         }
-        screen!(fs, req, reply, Asked::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
         let who = fs.caller_at(req, Call::Change, ino);
         let name = name.as_bytes().to_vec();
         fs.attribute_editor
@@ -711,9 +751,9 @@ impl Filesystem for Dispatcher {
         let fs =
             if is_timed { self.begin("ioctl", Operation::Other, ino) } else { self.begin_untimed("ioctl") };
         let asked = match cmd {
-            link_ioctl::LINK => Asked::LinkBatch,
-            retain_ioctl::RETAIN => Asked::RetainBatch,
-            _ => Asked::Ioctl,
+            link_ioctl::LINK => RequestKind::LinkBatch,
+            retain_ioctl::RETAIN => RequestKind::RetainBatch,
+            _ => RequestKind::Ioctl,
         };
         screen!(fs, req, reply, asked, About::Inode(ino));
         match fs.inodes.inode(ino) {
@@ -770,7 +810,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyPoll,
     ) {
         let fs = self.begin_untimed("poll");
-        screen!(fs, req, reply, Asked::Poll, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Poll, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => reply.poll(events),
             Inode::Virtual(v) => {
@@ -792,7 +832,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin("fallocate", Operation::Other, ino);
         let range = Allocation { mode, offset, length };
-        screen!(fs, req, reply, Asked::Fallocate, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Fallocate, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 fs.scheduler.on_pool(&fs.io, Work::Change, reply, move |io| io.fallocate(fh, range))
@@ -811,7 +851,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyLseek,
     ) {
         let fs = self.begin_untimed("lseek");
-        screen!(fs, req, reply, Asked::Lseek, About::Inode(ino));
+        screen!(fs, req, reply, RequestKind::Lseek, About::Inode(ino));
         match fs.inodes.inode(ino) {
             Inode::Node(_) => {
                 fs.scheduler.once_written(&fs.io, fh, move |io| reply.answer(io.lseek(fh, offset, whence)))
@@ -834,7 +874,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyWrite,
     ) {
         let fs = self.begin("copy_file_range", Operation::Other, ino_out);
-        screen!(fs, req, reply, Asked::CopyRange, About::Inode(ino_out));
+        screen!(fs, req, reply, RequestKind::CopyRange, About::Inode(ino_out));
         let [from, to] =
             [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
         match (fs.inodes.inode(ino_in), fs.inodes.inode(ino_out)) {

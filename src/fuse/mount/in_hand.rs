@@ -49,7 +49,12 @@ impl Dispatcher {
     }
 
     /// Begins a request about `ino`, whose time the metrics show under `operation`.
-    pub(super) fn begin(&self, handler: &'static str, operation: Operation, ino: INodeNo) -> RequestGuard<'_> {
+    pub(super) fn begin(
+        &self,
+        handler: &'static str,
+        operation: Operation,
+        ino: INodeNo,
+    ) -> RequestGuard<'_> {
         let mut request = self.begin_untimed(handler);
         let _stopwatch = self.0.removals.request_times.start(operation);
         let timed =

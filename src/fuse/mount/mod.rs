@@ -28,8 +28,8 @@ use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::{self, Feature};
-use crate::os::lending::Users;
-use crate::os::mounts::{detach_as_any_user, detached, number_at, number_of, put_in_place};
+use crate::os::lending::LendingNamespace;
+use crate::os::mounts::{connection_at, detach_as_any_user, detached, number_of, put_in_place};
 use crate::os::{self, device, idmap, notify};
 use crate::store::{ROOT, Store};
 use crate::sync::{Condvar, Mutex};
@@ -185,7 +185,7 @@ impl Mount {
     }
 
     /// Turns lending on, or notes for the status why it is off. Called before [`Mount::run`].
-    pub(crate) fn set_lending(&self, users: Result<Users>) {
+    pub(crate) fn set_lending(&self, users: Result<LendingNamespace>) {
         let refusal =
             users.and_then(|users| self.fs.lender.start_lending(&users)).err().map(|e| e.to_string());
         refusal.iter().for_each(|why| log::info!("the client library gets no lent descriptors: {why}"));
@@ -271,8 +271,8 @@ impl Mount {
                 (Session::from_fd(requests, device, acl, config).map_err(failed)?, None)
             }
         };
-        let number =
-            connection.map_or_else(|| unseen.as_ref().map_or_else(|| number_at(mountpoint), number_of), Ok);
+        let number = connection
+            .map_or_else(|| unseen.as_ref().map_or_else(|| connection_at(mountpoint), number_of), Ok);
         if let Ok(number) = number {
             fs.cache.set_mount(mountpoint.to_owned(), number);
         }
@@ -382,10 +382,11 @@ impl Mount {
 
     /// Returns a handle that ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
-        let release_plan = self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
+        let release_plan =
+            self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
         let end = Arc::clone(&self.end);
         let mountpoint = self.mountpoint.clone();
-        let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
+        let number = self.connection.map_or_else(|| connection_at(&mountpoint), Ok);
         let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
         Ok(Stopper { end, mountpoint, number, release_plan: release_plan.transpose()? })
     }

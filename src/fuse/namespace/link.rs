@@ -8,7 +8,7 @@ use super::DirectoryEditor;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
-use crate::fuse::locked_dirs::Locked;
+use crate::fuse::locked_dirs::LockedRequest;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::scheduler::schedule::{Plan, RunOn, send};
 use crate::fuse::writes::EntryName;
@@ -24,7 +24,13 @@ impl DirectoryEditor {
     }
 
     /// LINK. There are no hard links, so only an unnamed file can be linked.
-    pub(crate) fn link(self: &Arc<Self>, locked: Locked, ino: INodeNo, new: RequestName, reply: ReplyEntry) {
+    pub(crate) fn link(
+        self: &Arc<Self>,
+        locked: LockedRequest,
+        ino: INodeNo,
+        new: RequestName,
+        reply: ReplyEntry,
+    ) {
         let who = locked.who;
         let id = self.inodes.node_or_nowhere(ino);
         let Some(writing) = self.unnamed_write(id) else {

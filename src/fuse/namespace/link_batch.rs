@@ -71,7 +71,7 @@ impl DirectoryEditor {
             let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
             let answer = call.batch.answer(&errors);
             editor.cache.after_catching_up(
-                &call.through.home,
+                &call.through.tenant_epoch,
                 names,
                 Box::new(move || reply.answer(Ok(answer))),
             );
@@ -140,14 +140,14 @@ impl DirectoryEditor {
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
             return Err(not_own());
         }
-        self.tree.require_epoch(&writing.home, call.batch.epoch)?;
+        self.tree.require_epoch(&writing.tenant_epoch, call.batch.epoch)?;
         if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
         }
         if name.len() > call.longest_name {
             return Err(Error::new(Kind::NameTooLong, "the kernel passes on no name of that length"));
         }
-        self.inodes.unreserved(call.dir, name)?;
+        self.inodes.refuse_reserved_name(call.dir, name)?;
         Ok(writing)
     }
 }

@@ -120,7 +120,8 @@ impl DirectoryEditor {
         if source.is_some() {
             // A removal has taken the caller's closed temporary file, so the name belongs to the newer value.
             own.take_if(|own| {
-                own.state(Write::is_deferred) && own.home.fence.admits(own.home.epoch).is_err()
+                own.state(Write::is_deferred)
+                    && own.tenant_epoch.fence.admits(own.tenant_epoch.epoch).is_err()
             });
         }
         if how != RenameHow::Exchange {
@@ -189,7 +190,7 @@ impl DirectoryEditor {
     /// Publishes a value that its writer renames.
     fn rename_staged(&self, who: Caller, writing: &Arc<PendingWrite>, change: Move) -> Result<()> {
         // Check the fence first, so that a refusal leaves everything unchanged.
-        drop(writing.home.fence.commit(writing.home.epoch)?);
+        drop(writing.tenant_epoch.fence.commit(writing.tenant_epoch.epoch)?);
         if change.how == RenameHow::Exchange {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }

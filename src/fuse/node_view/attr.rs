@@ -45,7 +45,9 @@ impl NodeView {
             }
             // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
             (Some(open), _) => return self.open_attr(&open),
-            (None, Some(kept_open)) => NodeAttr { kind: kept_open.kind, attr: os::stat(&*kept_open.file)?, links: 1 },
+            (None, Some(kept_open)) => {
+                NodeAttr { kind: kept_open.kind, attr: os::stat(&*kept_open.file)?, links: 1 }
+            }
             (None, None) => {
                 let successor = self.tree.successor(id).ok_or_else(Error::lost_key)?;
                 self.tree.attr(successor)?.ok_or_else(Error::raced)?
@@ -76,7 +78,7 @@ impl NodeView {
 
     /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller. They keep the length
     /// that the inode's readers or an overwriter's map depend on.
-    pub(crate) fn keeping_length(&self, id: NodeId, attr: FileAttr, is_resized: bool) -> FileAttr {
+    pub(crate) fn attr_with_length_in_use(&self, id: NodeId, attr: FileAttr, is_resized: bool) -> FileAttr {
         let read =
             self.opens.node(id).filter(|open| open.is_read()).and_then(|open| self.content_attr(&open).ok());
         let written = || {
@@ -94,7 +96,8 @@ impl NodeView {
 
     /// Like [`Self::written_attr`], for a caller that needs only the length, and so waits for no write.
     pub(crate) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
-        let attr = self.value_attr(id, writing.file.attr_without_waiting()?, self.tree.is_named(writing.node));
+        let attr =
+            self.value_attr(id, writing.file.attr_without_waiting()?, self.tree.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
     }
 

@@ -76,7 +76,7 @@ impl NodeView {
         let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(is_own);
         let by_inode = || self.opens.node(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
         // The caller's overwrite may be of an earlier value of the key.
-        let by_name = || self.written_for(id).into_iter().rfind(|w| !w.is_created() && is_own(w));
+        let by_name = || self.writes_under_name_of(id).into_iter().rfind(|w| !w.is_created() && is_own(w));
         own.or_else(by_inode).or_else(by_name)
     }
 
@@ -121,7 +121,7 @@ impl NodeView {
     }
 
     /// The staged writes under a node's name. If the node has lost its name, those under the name of its overwrites.
-    pub(crate) fn written_for(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+    pub(crate) fn writes_under_name_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
             () if id == self.inodes.top() || !self.writes.has_staged() => None,
             () if self.tree.is_named(id) => self.last_name(id),

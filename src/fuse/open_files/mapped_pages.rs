@@ -68,7 +68,13 @@ fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
 
 impl MappedPages {
     /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
-    pub(crate) fn note_fill(&self, tracked: &mut TrackedInodeId, offset: u64, length: usize, data: Option<&[u8]>) {
+    pub(crate) fn note_fill(
+        &self,
+        tracked: &mut TrackedInodeId,
+        offset: u64,
+        length: usize,
+        data: Option<&[u8]>,
+    ) {
         let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
         let mut known = self.pages.lock();
         let mut copies = data.map(|data| data.chunks(page_size()));

@@ -8,7 +8,9 @@ use super::value_file::ValueFile;
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::writes::rules::{self, OpenFacts, OpenRule, Relation, Visibility};
-use crate::fuse::writes::state::{Action, ContentSample, Event, Intent, LastClose, Release, Truncation, Write};
+use crate::fuse::writes::state::{
+    Action, ContentSample, Event, Intent, LastClose, Release, Truncation, Write,
+};
 use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
 use crate::os::process::{self, ExitWatch, Process};
@@ -35,7 +37,7 @@ pub(crate) struct PendingWrite {
     /// The node that the value has once it is published.
     pub(crate) node: NodeId,
     /// The tenant and the epoch in which the write began.
-    pub(crate) home: Arc<TenantEpoch>,
+    pub(crate) tenant_epoch: Arc<TenantEpoch>,
     /// A time just after the staged file was created.
     pub(crate) begun: Timespec,
     pub(crate) checksum: Option<Arc<StreamingChecksum>>,
@@ -76,7 +78,7 @@ impl Writes {
             integrity: Arc::clone(staged.state()),
             file: ValueFile::staged(Arc::clone(staged.file())),
             node: staged.node(),
-            home: Arc::clone(staged.home()),
+            tenant_epoch: Arc::clone(staged.home()),
             begun: Timespec::now(),
             checksum: staged.passing().cloned(),
             staged: Mutex::new(staged),
@@ -150,7 +152,7 @@ impl PendingWrite {
 
     /// Fails once a removal has cancelled the write.
     pub(crate) fn admitted(&self) -> Result<()> {
-        self.home.fence.admits(self.home.epoch)
+        self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 
     /// Changes the value, unless it is published. This waits for a publication that is under way.

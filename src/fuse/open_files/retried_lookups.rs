@@ -39,23 +39,23 @@ pub(crate) struct Retry {
     until: Instant,
     /// An overwrite that is open on its own inode before the kernel knows of it.
     pub(crate) reserved: Option<OpenedFile>,
-    pub(crate) kept_open: Option<Held>,
+    pub(crate) kept_open: Option<KeptOpenValue>,
 }
 
 /// The value that a retry's lookup has found, which is kept open for the rest of the call.
 #[derive(Clone)]
-pub(crate) struct Held {
+pub(crate) struct KeptOpenValue {
     pub(crate) node: NodeId,
     pub(crate) kind: RecordKind,
     pub(crate) file: Arc<File>,
-    pub(crate) home: Arc<TenantEpoch>,
+    pub(crate) tenant_epoch: Arc<TenantEpoch>,
     /// If the value was staged at the lookup, how visible it was to the caller.
     pub(crate) staged: Option<Visibility>,
 }
 
-impl Held {
+impl KeptOpenValue {
     pub(crate) fn is_removed(&self) -> bool {
-        self.home.fence.admits(self.home.epoch).is_err()
+        self.tenant_epoch.fence.admits(self.tenant_epoch.epoch).is_err()
     }
 }
 
@@ -65,15 +65,16 @@ impl Retries {
     }
 
     /// The value that the lookup of the caller's retry has found, if that is `id`.
-    pub(crate) fn kept_open(&self, who: Caller, id: NodeId) -> Option<Held> {
+    pub(crate) fn kept_open(&self, who: Caller, id: NodeId) -> Option<KeptOpenValue> {
         (who.arrival != Arrival::First)
             .then(|| self.with(who, |r| r.kept_open.clone()))?
             .filter(|kept_open| kept_open.node == id)
     }
 
     /// The value that is kept open for the caller's retry, unless a removal has taken it or its record is invalid.
-    pub(crate) fn found(&self, who: Caller, id: NodeId) -> Option<Held> {
-        let is_sound = |kept_open: &Held| kept_open.staged.is_some() || store::is_sound(&kept_open.file);
+    pub(crate) fn found(&self, who: Caller, id: NodeId) -> Option<KeptOpenValue> {
+        let is_sound =
+            |kept_open: &KeptOpenValue| kept_open.staged.is_some() || store::is_sound(&kept_open.file);
         self.kept_open(who, id).filter(|kept_open| !kept_open.is_removed() && is_sound(kept_open))
     }
 
@@ -83,7 +84,7 @@ impl Retries {
     }
 
     /// The threads whose open is being retried and has not reached its file yet, each with the open's flags.
-    pub(crate) fn walking_opens(&self) -> Vec<(u32, Flags)> {
+    pub(crate) fn opens_being_retried(&self) -> Vec<(u32, Flags)> {
         let threads = self.threads.lock();
         let pending = threads.iter().filter(|(_, retry)| Instant::now() < retry.until);
         pending.filter_map(|(tid, retry)| Some((*tid, retry.ticket.walking_open()?))).collect()

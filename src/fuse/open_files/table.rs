@@ -13,7 +13,7 @@ use hashbrown::HashMap;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::{Caller, Processes};
-use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
+use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
 use crate::fuse::open_files::activity::Activity;
 use crate::fuse::open_files::batch::{BatchMember, UnreadFiles};
 use crate::fuse::open_files::mapped_pages::{MappedPages, TrackedInodeId};
@@ -41,7 +41,7 @@ pub(crate) struct OpenInode {
     /// Tells the store that the node is open, so that its space does not count as free.
     pub(crate) _kept_open: OpenGuard,
     /// The tenant and the epoch that the node was in when it was opened.
-    pub(crate) home: Arc<TenantEpoch>,
+    pub(crate) tenant_epoch: Arc<TenantEpoch>,
     /// What the kernel's inode is backed by: the record, or the staged value that created the inode.
     pub(crate) file: ValueFile,
     /// The value's range in `file`, if the file holds more than this value. Such an inode never uses passthrough.
@@ -96,7 +96,7 @@ impl OpenInode {
 
     /// Fails if a removal has taken the inode's value, or is about to.
     pub(crate) fn admitted(&self) -> Result<()> {
-        self.home.fence.admits(self.home.epoch)
+        self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 
     /// Refuses to edit a `record` that a rename has copied since the inode was opened: the kernel would go on using the old copy.
@@ -169,7 +169,7 @@ impl Handle {
         self.writing.as_ref().or(self.open.writing.as_ref())
     }
 
-    /// Returns the handle's file for a change of its data, and notes an edit in place on the inode.
+    /// Returns the handle's file for a change of its data. If the handle edits a value in place, notes that on the inode.
     pub(crate) fn file_to_change(&self) -> Result<&Arc<File>> {
         if self.edits.is_some() {
             self.open.note_edit();
@@ -179,7 +179,7 @@ impl Handle {
 
     /// The handle's entry in its opener's read-ahead batch. `number` is the handle's own number.
     pub(crate) fn in_batch(&self, number: u64) -> BatchMember {
-        BatchMember { tenant: self.open.home.number, thread: self.opened_by, handle: number }
+        BatchMember { tenant: self.open.tenant_epoch.number, thread: self.opened_by, handle: number }
     }
 
     /// Fails if the handle's file is a staged value that may have lost data, or a discarded value that is being emptied.
@@ -227,7 +227,7 @@ impl Handle {
         } else {
             String::from_utf8_lossy(&write.name.name)
         };
-        format!("{name} of tenant {}, which process {by} writes", writing.home.tenant)
+        format!("{name} of tenant {}, which process {by} writes", writing.tenant_epoch.tenant)
     }
 }
 
@@ -295,7 +295,7 @@ impl OpenFileTable {
     fn unknown_handle_error(&self, number: u64) -> Error {
         match self.incarnation.unmark(number) {
             Some(_) => Error::new(Kind::Io(libc::EBADF), "no such open file"),
-            None => of_an_earlier_daemon(),
+            None => earlier_daemon_error(),
         }
     }
 
@@ -366,7 +366,9 @@ impl OpenFileTable {
         let handles = self.handles();
         let survivors = survivors.files_of(tenant);
         let mut files: HashMap<_, _> = survivors.iter().map(|(id, file)| (*id, file)).collect();
-        for handle in handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.home.tenant == *tenant)) {
+        for handle in
+            handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.tenant_epoch.tenant == *tenant))
+        {
             files.insert(handle.open.node, handle.open.file.ignoring_data());
             files.extend(handle.writing.as_ref().map(|writing| (writing.node, writing.file.ignoring_data())));
         }

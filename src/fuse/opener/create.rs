@@ -13,7 +13,7 @@ use crate::fuse::access::entry::{NamedEntry, RequestName};
 use crate::fuse::access::permissions::NewMode;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::longest_ttl;
-use crate::fuse::locked_dirs::Locked;
+use crate::fuse::locked_dirs::LockedRequest;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
 use crate::fuse::open_files::table::OpenInode;
@@ -29,7 +29,7 @@ impl FileOpener {
     /// Serves a CREATE, which the kernel sends for a name that it believes to be free.
     pub(crate) fn create(
         self: &Arc<Self>,
-        locked: Locked,
+        locked: LockedRequest,
         name: RequestName,
         mode: NewMode,
         flags: Flags,
@@ -96,9 +96,11 @@ impl FileOpener {
             && !named.by_key
             && rules::is_temporary(&at.name, op.flags);
         let staged = match written.first() {
-            Some(first) => {
-                self.stage_replacement(op.who, &OpenValue::from_file(first.node, first.file.ignoring_data())?, at)?
-            }
+            Some(first) => self.stage_replacement(
+                op.who,
+                &OpenValue::from_file(first.node, first.file.ignoring_data())?,
+                at,
+            )?,
             None => self.stage_new_key(op.who, at, mode, is_temporary)?,
         };
         self.tree.note_create(at.dir);
@@ -147,7 +149,8 @@ impl FileOpener {
 
     /// Opens a key that the kernel did not know of, so the permissions are checked here.
     fn open_published(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        self.value_of_node(id)?.map_or(Ok(()), |value| self.access.may_use(op.who, id, &value.file, op.flags))?;
+        self.value_of_node(id)?
+            .map_or(Ok(()), |value| self.access.may_use(op.who, id, &value.file, op.flags))?;
         self.open_entry(op, id)
     }
 
@@ -217,7 +220,8 @@ impl FileOpener {
 /// What the CREATE may do with each write that is creating the key. Another thread's separate put is left out.
 fn create_verdicts(op: Opening, written: &[Arc<PendingWrite>]) -> Vec<(NodeId, Verdict)> {
     let Opening { who, flags, .. } = op;
-    let created = written.iter().filter(|w| w.is_created() && !w.apply_rule(rules::is_second_put, who, flags));
+    let created =
+        written.iter().filter(|w| w.is_created() && !w.apply_rule(rules::is_second_put, who, flags));
     created.map(|w| (w.node, rules::create(flags, w.relation(who), w.is_empty()))).collect()
 }
 

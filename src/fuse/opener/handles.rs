@@ -113,10 +113,10 @@ impl FileOpener {
         backing.ok()
     }
 
-    fn new_inode(&self, node: NodeId, home: Arc<TenantEpoch>, file: ValueFile) -> OpenInode {
+    fn new_inode(&self, node: NodeId, tenant_epoch: Arc<TenantEpoch>, file: ValueFile) -> OpenInode {
         let _kept_open = self.tree.keep_open(node);
         let (span, moved, backing, writing, uses) = Default::default();
-        OpenInode { node, _kept_open, home, file, span, moved, backing, writing, uses }
+        OpenInode { node, _kept_open, tenant_epoch, file, span, moved, backing, writing, uses }
     }
 
     /// Counts one more open of an inode. The first open registers `file` for passthrough, if `may_pass` allows that.
@@ -164,14 +164,19 @@ impl FileOpener {
         let attr = self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
         let backing = if self.reader.keeps_checksums() { None } else { self.register_backing(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
-        let inode = self.new_inode(id, Arc::clone(&writing.home), writing.file.clone());
+        let inode = self.new_inode(id, Arc::clone(&writing.tenant_epoch), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
         let open = self.lookups.with_lookup(id, || self.publisher.open_ref(id, Some(&inode)))?;
         Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
     }
 
     /// Adds a handle that reads, or edits in place.
-    pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: HandleAccess) -> Result<OpenedFile> {
+    pub(super) fn open_existing(
+        &self,
+        op: Opening,
+        open: OpenRef,
+        access: HandleAccess,
+    ) -> Result<OpenedFile> {
         let attr = self.view.open_attr(&open)?.attr;
         let edits = matches!(access, HandleAccess::Edit(_));
         // An empty value may be a lock file, so it is protected from eviction. A staged value cannot be evicted anyway.
@@ -219,13 +224,16 @@ impl FileOpener {
         let needs_flush = op.flags.writes() && !is_unnamed;
         // Added before `cache_flags` runs, so that an overwrite waits for every reader that may use the page cache.
         let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
-        self.opens.activity.note(handle.open.home.number, Instant::now());
+        self.opens.activity.note(handle.open.tenant_epoch.number, Instant::now());
         let reads_through_daemon = op.flags.reads() && handle.open.backing.is_none();
         if reads_through_daemon && op.flags.has(libc::O_DIRECT) && handle.writing.is_none() {
             self.opens.unread.add(handle.in_batch(fh.0));
         }
-        let attr =
-            if op.is_create() { self.view.keeping_length(handle.open.node, attr, false) } else { attr };
+        let attr = if op.is_create() {
+            self.view.attr_with_length_in_use(handle.open.node, attr, false)
+        } else {
+            attr
+        };
         let flush = if needs_flush { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
         let flags = self.cache_flags(&handle, op.flags, attr.size) | flush;
         OpenedFile { attr, fh, flags, ttl: NO_CACHE, handle }
@@ -256,7 +264,7 @@ impl FileOpener {
     fn must_see_writes(&self, open: &OpenInode, flags: Flags) -> bool {
         // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
         let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
-        open.staged_write().is_some_and(|writing| any_length || !writing.integrity.is_left_to_kernel())
+        open.staged_write().is_some_and(|writing| any_length || !writing.integrity.allows_passthrough())
             // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
             || any_length && !flags.reads()
             // The daemon must see a write with O_DSYNC, since its sync publishes the value and is noted in the record.

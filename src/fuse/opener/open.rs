@@ -80,7 +80,7 @@ impl FileOpener {
         let work = if changes { Work::Change } else { Work::Lookup };
         self.scheduler.schedule(
             self,
-            Plan { on, work, waits: true, after: self.scheduler.closing_of(id) },
+            Plan { on, work, waits: true, after: self.scheduler.writes_to_await(id) },
             OpenReply::Open(reply),
             move |opener, reply| opener.open_looked_up(Opening { who, flags, reply }, id),
             move |opener, reply, done| match (opener.conclude_open(who, id, done), reply) {
@@ -109,7 +109,9 @@ impl FileOpener {
                 Err(Error::raced())
             }
             Err(e) if e.kind() != Kind::Stale => Err(e),
-            Err(_) if kept_open.is_some_and(|kept_open| kept_open.is_removed()) => miss("the key was deleted by a removal"),
+            Err(_) if kept_open.is_some_and(|kept_open| kept_open.is_removed()) => {
+                miss("the key was deleted by a removal")
+            }
             Err(_) if who.arrival == Arrival::AfterMiss && only_reads && has_no_key() => {
                 miss("the key was created after it was looked up")
             }
@@ -175,7 +177,7 @@ impl FileOpener {
             _ if !flags.writes() => return self.open_to_read(op, id),
             _ => {}
         }
-        if let Some(own) = Writes::joinable(who, flags, &self.view.written_for(id)) {
+        if let Some(own) = Writes::joinable(who, flags, &self.view.writes_under_name_of(id)) {
             match (own.state(|write| write.inode), &open) {
                 (InodeUse::Shared { old }, Some(open)) if old == id => {
                     return self.join_shared(op, open, own);
@@ -222,7 +224,8 @@ impl FileOpener {
         }
         let is_written =
             || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
-        (op.flags.truncates() && self.tree.is_named(open.node) && is_written()).then_some(ReopenTarget::InPlace)
+        (op.flags.truncates() && self.tree.is_named(open.node) && is_written())
+            .then_some(ReopenTarget::InPlace)
     }
 
     /// Adds a handle to an overwrite that is written through the old value's inode.
@@ -370,7 +373,7 @@ impl FileOpener {
             }
             // The file's holes can be filled through a map without the daemon seeing it, so their space is granted now.
             self.capacity.grant(id, &file, 0)?;
-            set_id::drop_from(who, &file)?;
+            set_id::clear_set_id_bits(who, &file)?;
             self.opens.check_descriptor_limit(who, &file)?;
             let open = self.count_inode_open(op, id, &file, None, !self.reader.keeps_checksums())?;
             if open.backing.is_some() && self.reader.keeps_checksums() {

@@ -119,13 +119,19 @@ impl FileOpener {
     /// Opens the value of a node. Returns `None` if the node has lost its key.
     pub(super) fn value_of_node(&self, node: NodeId) -> Result<Option<OpenValue>> {
         let value = self.reader.open_without_hit(node, None)?;
-        Ok(value.map(|value| OpenValue { node, file: Arc::new(value.file), attr: value.attr, span: value.span }))
+        Ok(value.map(|value| OpenValue {
+            node,
+            file: Arc::new(value.file),
+            attr: value.attr,
+            span: value.span,
+        }))
     }
 
     /// Opens the value that has replaced the node `id` under its key.
     pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<OpenValue> {
         let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
-        let next = self.value_of_node(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
+        let next =
+            self.value_of_node(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
         if rules::reads_successor(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
             self.access.may_use(op.who, next.node, &next.file, op.flags)?;
@@ -190,7 +196,7 @@ impl FileOpener {
         };
         op.who.arrival == Arrival::First
             && !op.is_create()
-            && self.view.written_for(old.node).iter().any(shares)
+            && self.view.writes_under_name_of(old.node).iter().any(shares)
             && !self.tree.is_pending(old.node)
     }
 
@@ -296,7 +302,7 @@ impl FileOpener {
 
     /// Stages a new value for a key, with the owner and the attributes of the old value.
     pub(super) fn stage_replacement(&self, who: Caller, old: &OpenValue, at: &EntryName) -> Result<Staged> {
-        let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
+        let mode = set_id::mode_after_write(who, old.attr.mode, old.attr.gid);
         let mut staged = self.writer.stage(
             at.dir,
             &at.name,

@@ -34,7 +34,7 @@ use super::handles::{OpenReply, Opening};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Inode;
 use crate::fuse::access::permissions::NewMode;
-use crate::fuse::locked_dirs::Locked;
+use crate::fuse::locked_dirs::LockedRequest;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::reply::Answer;
 use crate::fuse::scheduler::schedule::send;
@@ -47,7 +47,13 @@ const ATTR_TTL: Duration = Duration::from_millis(50);
 
 impl FileOpener {
     /// Serves TMPFILE, for which the kernel does not lock the directory.
-    pub(crate) fn tmpfile(self: &Arc<Self>, locked: Locked, mode: NewMode, flags: Flags, reply: ReplyCreate) {
+    pub(crate) fn tmpfile(
+        self: &Arc<Self>,
+        locked: LockedRequest,
+        mode: NewMode,
+        flags: Flags,
+        reply: ReplyCreate,
+    ) {
         let who = locked.who;
         let [dir, _] = locked.dirs;
         let reply = OpenReply::Create(reply);

@@ -81,7 +81,7 @@ impl ValuePublisher {
             && self.deferred.list.lock().entries.len() < MOST_DEFERRED
             && !self.gate.is_closed();
         if !may_defer
-            || !self.writer.hold_room(&mut writing.staged.lock(), attr)?
+            || !self.writer.reserve_room(&mut writing.staged.lock(), attr)?
             || writing.step(Event::Deferred) == Action::Refuse
         {
             return Ok(false);
@@ -124,7 +124,8 @@ impl ValuePublisher {
 
     /// Keeps the handle of a deferred value whose last RELEASE has come.
     pub(crate) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
-        let new = || DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        let new =
+            || DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
         // The value may have been published since the RELEASE arrived.
         self.end_deferral(writing);
@@ -167,7 +168,7 @@ impl ValuePublisher {
         let publisher = Arc::clone(self);
         let finish =
             move || publisher.cache.after_forgetting(publisher.finish(&handle, Action::Finish), || ());
-        if self.disk.has_ample_room() && self.workers.is_quick() {
+        if self.disk.has_ample_room() && self.workers.may_change_on_event_loop() {
             finish()
         } else {
             self.workers.run_as(Work::Free, finish)
@@ -176,7 +177,7 @@ impl ValuePublisher {
 
     /// Creates the staging file for the next temporary file in advance, unless that could block the event loop.
     pub(crate) fn prepare_next_temporary(&self) {
-        if self.defers_temp_files() && self.workers.is_quick() {
+        if self.defers_temp_files() && self.workers.may_change_on_event_loop() {
             self.writer.prepare_next_temporary();
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::ValuePublisher;
 use crate::error::{Kind, Result};
 use crate::fuse::inodes::unfinished::Put;
-use crate::fuse::kernel_cache::Stale;
+use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::fuse::writes::rules;
@@ -17,7 +17,7 @@ use crate::store::attributes::change::have_same_attributes;
 
 impl ValuePublisher {
     /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
-    pub(crate) fn finish(&self, handle: &Handle, action: Action) -> Stale {
+    pub(crate) fn finish(&self, handle: &Handle, action: Action) -> StaleEntry {
         let Some(writing) = &handle.writing else {
             if let Err(e) = self.editor.end_edit(handle.open.node, handle.file.awaited())
                 && handle.admitted().is_ok()
@@ -51,8 +51,8 @@ impl ValuePublisher {
         &self,
         writing: &PendingWrite,
         open: Option<&OpenInode>,
-        published: Result<Stale>,
-    ) -> Stale {
+        published: Result<StaleEntry>,
+    ) -> StaleEntry {
         self.discard(writing);
         if let Err(e) = &published {
             let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::ValuePublisher;
 use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::kernel_cache::Stale;
+use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Event, InodeUse, Write};
@@ -19,7 +19,7 @@ impl ValuePublisher {
 
     /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes `false`
     /// for `still_open`, which also ends the writing of a value that is published already.
-    pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<Stale> {
+    pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<StaleEntry> {
         if writing.state(Write::may_have_lost_pages) {
             let e = Error::new(Kind::Locked, "the file was mapped while another process overwrote it too");
             return Err(e).inspect_err(|e| self.fail(writing, e));
@@ -39,7 +39,8 @@ impl ValuePublisher {
             return if ends { self.writer.end_writing(&staged).map(|()| None) } else { Ok(None) };
         }
         let is_created_by_path = writing.state(|write| write.inode == InodeUse::Created { by_key: false });
-        staged.is_late = is_created_by_path && (!still_open || writing.state(Write::is_deferred));
+        staged.is_publication_deferred =
+            is_created_by_path && (!still_open || writing.state(Write::is_deferred));
         let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
         let at = writing.place();
         let published = self.writer.publish(&mut staged, still_open);

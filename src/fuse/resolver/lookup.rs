@@ -12,7 +12,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::kernel_cache::longest_ttl;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
-use crate::fuse::open_files::retried_lookups::Held;
+use crate::fuse::open_files::retried_lookups::KeptOpenValue;
 use crate::fuse::reply::{Answer, TimedAttr, negative};
 use crate::fuse::scheduler::schedule::{Plan, send};
 use crate::fuse::writes::rules::Visibility;
@@ -151,19 +151,20 @@ impl NameResolver {
             _ => return Ok(seen),
         };
         let node = (!seen.is_absent()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
-        let keep_open = |id| self.keep_found_open(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
+        let keep_open =
+            |id| self.keep_found_open(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
         let kept_open = node.map(keep_open).transpose()?.flatten();
         self.tickets.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, kept_open);
         Ok(seen)
     }
 
     /// Opens the value that a retry's lookup found, unless it is attached (a copy will replace it) or not verified yet.
-    fn keep_found_open(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<Held>> {
+    fn keep_found_open(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<KeptOpenValue>> {
         if let Some(open) = self.opens.node(node).filter(|_| self.tree.is_pending(node)) {
             let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
             let file = Arc::clone(open.file.ignoring_data());
-            let home = Arc::clone(&open.home);
-            return Ok(Some(Held { node, kind, file, home, staged: Some(seen) }));
+            let tenant_epoch = Arc::clone(&open.tenant_epoch);
+            return Ok(Some(KeptOpenValue { node, kind, file, tenant_epoch, staged: Some(seen) }));
         }
         if self.records.is_attached(node) || self.reader.verifies_first(node) {
             return Ok(None);
@@ -171,11 +172,15 @@ impl NameResolver {
         match self
             .records
             .tenant_epoch_of(node)
-            .and_then(|home| Ok((home, self.attributes.attribute_file(node)?)))
+            .and_then(|tenant_epoch| Ok((tenant_epoch, self.attributes.attribute_file(node)?)))
         {
-            Ok((home, file)) => {
-                Ok(file.map(|file| Held { node, kind, file: Arc::new(file), home, staged: None }))
-            }
+            Ok((tenant_epoch, file)) => Ok(file.map(|file| KeptOpenValue {
+                node,
+                kind,
+                file: Arc::new(file),
+                tenant_epoch,
+                staged: None,
+            })),
             Err(e) if e.kind() == Kind::NotFound => Err(Error::raced()),
             Err(e) => Err(e),
         }
@@ -226,7 +231,7 @@ impl NameResolver {
         let after = match fh {
             _ if self.view.is_listed_early(id) => self.scheduler.closing_at(id, None),
             Some(_) => self.scheduler.last_closes_of(id),
-            None => self.scheduler.closing_of(id),
+            None => self.scheduler.writes_to_await(id),
         };
         self.scheduler.schedule(
             self,

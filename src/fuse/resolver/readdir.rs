@@ -24,7 +24,7 @@ use super::NameResolver;
 use crate::error::Result;
 use crate::fuse::access::by_key::listed_name;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
+use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
 use crate::fuse::reply::{TimedAttr, errno, kind_of, negative};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::state::Event;
@@ -157,7 +157,7 @@ impl NameResolver {
         let mut at = if offset < FIRST_COOKIE {
             offset
         } else {
-            cookies.unmark(offset).ok_or_else(of_an_earlier_daemon)?
+            cookies.unmark(offset).ok_or_else(earlier_daemon_error)?
         };
         reply.at = at;
         reply.marker = cookies;
@@ -178,7 +178,9 @@ impl NameResolver {
                 Listing::Plain(_) => return reply.add(cookie, &shown, &bare, NO_CACHE),
                 // A failed disk causes misses only for a time. The kernel caches the listing, so keep the entry.
                 Listing::Plus(_) if self.disk.is_disk_failed() => self.unreadable_entry(node, bare),
-                Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable_entry(node, bare)),
+                Listing::Plus(_) => {
+                    self.resolve(who, dir, name).or_else(|_| self.unreadable_entry(node, bare))
+                }
             };
             // Skip an entry that has vanished meanwhile.
             let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {

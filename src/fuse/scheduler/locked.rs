@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::Inode;
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
-use crate::fuse::locked_dirs::{Locked, Obstacle, RETRY_LIFE, Retry, Stage};
+use crate::fuse::locked_dirs::{LockedRequest, Obstacle, RETRY_LIFE, Retry, RetryStage};
 use crate::fuse::reply::errno;
 use crate::fuse::takeover::gate::Waiter;
 use crate::fuse::writes::ticket::Call;
@@ -27,7 +27,7 @@ impl RequestScheduler {
     pub(crate) fn schedule_locked<Room: Scheduled, R: Send + 'static, T>(
         &self,
         room: &Arc<Room>,
-        locked: Locked,
+        locked: LockedRequest,
         backlog: Option<Backlog>,
         plan: Plan,
         reply: R,
@@ -46,14 +46,15 @@ impl RequestScheduler {
             return answer(
                 room,
                 reply,
-                Err(self.retry_unlocked(locked, Stage::Sent(Obstacle::Backlog(backlog)))),
+                Err(self.retry_unlocked(locked, RetryStage::Sent(Obstacle::Backlog(backlog)))),
             );
         }
-        let waits = plan.waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
+        let waits =
+            plan.waits && !matches!(stage, Some(RetryStage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |room: &Arc<Room>, reply: R, done: Result<T>| match done {
             // If a removal has overtaken the request, the ESTALE for that spends the call's one retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
-                let stale = room.scheduler().retry_unlocked(locked, Stage::Sent(Obstacle::Fence(dir)));
+                let stale = room.scheduler().retry_unlocked(locked, RetryStage::Sent(Obstacle::Fence(dir)));
                 answer(room, reply, Err(stale));
             }
             Err(e) if e.kind() == Kind::Stale && is_retry => {
@@ -77,7 +78,7 @@ impl RequestScheduler {
     /// Lets a CREATE through the gate of a hand-over, or has it wait there, without its directory's lock if it can.
     pub(crate) fn create_behind_gate(
         &self,
-        locked: Locked,
+        locked: LockedRequest,
         reply: ReplyCreate,
         create: impl FnOnce(ReplyCreate) + Send + 'static,
     ) {
@@ -94,11 +95,11 @@ impl RequestScheduler {
         }
         // The next daemon inherits the ticket, if the retry arrives after the hand-over.
         self.tickets.request_retry(opener, NOWHERE);
-        reply.error(errno(&self.retry_unlocked(locked, Stage::SentFromGate)));
+        reply.error(errno(&self.retry_unlocked(locked, RetryStage::SentFromGate)));
     }
 
     /// Notes the expected retry, and returns the ESTALE that makes the kernel drop its locks and walk the path again.
-    fn retry_unlocked(&self, locked: Locked, sent: Stage) -> Error {
+    fn retry_unlocked(&self, locked: LockedRequest, sent: RetryStage) -> Error {
         self.locked.expect(locked, sent);
         // Without cached attributes, the retry's permission check sends a GETATTR, which can wait without the lock.
         if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
@@ -130,13 +131,13 @@ impl RequestScheduler {
         };
         let is_unlocked = parent.is_none_or(|dir| !locked.dirs.contains(&dir));
         match stage {
-            Stage::Sent(obstacle) if is_unlocked => self.once_cleared(room, obstacle, walk_on),
-            Stage::SentFromGate if is_unlocked => {
+            RetryStage::Sent(obstacle) if is_unlocked => self.once_cleared(room, obstacle, walk_on),
+            RetryStage::SentFromGate if is_unlocked => {
                 let room = Arc::clone(room);
                 let opener = Caller { call: locked.call, ..locked.who };
-                self.gate.pass_retry(opener, move || walk_on(&room, Stage::Walking));
+                self.gate.pass_retry(opener, move || walk_on(&room, RetryStage::Walking));
             }
-            _ => walk_on(room, Stage::Walking),
+            _ => walk_on(room, RetryStage::Walking),
         }
     }
 
@@ -145,9 +146,10 @@ impl RequestScheduler {
         &self,
         room: &Arc<Room>,
         mut obstacle: Obstacle,
-        then: impl FnOnce(&Arc<Room>, Stage) + Send + 'static,
+        then: impl FnOnce(&Arc<Room>, RetryStage) + Send + 'static,
     ) {
-        let wait = if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { BACKLOG_WAIT };
+        let wait =
+            if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { BACKLOG_WAIT };
         let room = Arc::clone(room);
         let mut then = Some(then);
         let attempt = move |is_last: bool| {
@@ -159,10 +161,10 @@ impl RequestScheduler {
                 // An error counts as cleared: the request then runs, and reports the error itself.
                 Obstacle::Backlog(backlog) => {
                     scheduler.workers.fences().change();
-                    scheduler.mover.work_off(backlog).unwrap_or(true)
+                    scheduler.mover.advance_backlog(backlog).unwrap_or(true)
                 }
             };
-            let stage = if is_cleared { Stage::Walking } else { Stage::TimedOut };
+            let stage = if is_cleared { RetryStage::Walking } else { RetryStage::TimedOut };
             then.take_if(|_| is_cleared || is_last).map(|then| then(&room, stage)).is_some()
         };
         let fences = self.workers.fences();
@@ -172,7 +174,7 @@ impl RequestScheduler {
 
     /// Plans a request for which the kernel has locked `dirs`. A request that holds the root's lock would block every
     /// tenant, so it never waits for a fence. It runs on the pool, since making or removing a tenant syncs.
-    pub(crate) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
+    pub(crate) fn plan_locked(&self, LockedRequest { dirs, .. }: LockedRequest) -> Plan {
         let waits = dirs.iter().all(|dir| match self.inodes.inode(*dir) {
             Inode::Node(id) => id != ROOT,
             Inode::Virtual(v) => v.is_by_key(),
@@ -181,7 +183,7 @@ impl RequestScheduler {
     }
 
     /// Plans a change of existing names. The change first waits for pending last closes at and below those names.
-    pub(crate) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
+    pub(crate) fn plan_names(&self, locked: LockedRequest, names: &[&RequestName]) -> Plan {
         let mut plan = self.plan_locked(locked);
         for RequestName { parent, name } in names {
             let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };

@@ -22,7 +22,7 @@ const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
 
 impl RequestScheduler {
     /// Like [`Self::last_closes_of`], plus the node's own write if an early-answered WRITE has not reached its file yet.
-    pub(crate) fn closing_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+    pub(crate) fn writes_to_await(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let own = self.opens.node(id).and_then(|open| open.writing.clone());
         let mut closing = self.last_closes_of(id);
         closing.extend(own.filter(|writing| writing.file.is_behind()));
@@ -31,7 +31,7 @@ impl RequestScheduler {
 
     /// The writes for a node's key whose last close may be on its way.
     pub(crate) fn last_closes_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        self.view.written_for(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
+        self.view.writes_under_name_of(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
     }
 
     /// The writes under a name, or in all of `dir`, whose last close may be on its way.
@@ -93,7 +93,7 @@ impl RequestScheduler {
             wait *= 2;
             let busy = busy.get_or_insert_with(proc_task::event_loops);
             busy.retain(|event_loop| {
-                !self.workers.standby().has(event_loop) && event_loop.may_have_request()
+                !self.workers.standby().is_standing_by(event_loop) && event_loop.may_have_request()
             });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
                 return closing.iter().zip(flushes).for_each(|(writing, seen)| writing.note_still_open(seen));

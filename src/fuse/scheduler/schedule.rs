@@ -8,7 +8,7 @@ use crate::at_once::{at_once, briefly};
 use crate::error::{Kind, Result};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::Answer;
-use crate::workers::parked::Waited;
+use crate::workers::parked::ParkedJob;
 use crate::workers::pool::Work;
 
 /// Where a request is tried first.
@@ -95,7 +95,7 @@ impl RequestScheduler {
         let seen = self.workers.fences().changes();
         let done = match on {
             RunOn::LoopIfCached => Some(at_once(|| run(room, &reply))),
-            RunOn::Loop if self.workers.is_quick() => {
+            RunOn::Loop if self.workers.may_change_on_event_loop() => {
                 Some(self.workers.pace().of(|| briefly(|| run(room, &reply))))
             }
             RunOn::Loop | RunOn::Pool => None,
@@ -110,7 +110,7 @@ impl RequestScheduler {
         let deadline = Instant::now() + if waits { self.settings.fence_wait } else { Duration::ZERO };
         let own = Arc::clone(room);
         let mut unanswered = Some((reply, finish));
-        let mut attempt: Waited = Box::new(move |is_last| {
+        let mut attempt: ParkedJob = Box::new(move |is_last| {
             let Some((reply, finish)) = unanswered.take() else { return true };
             match repeat(|| run(&own, &reply)) {
                 Err(e) if !is_last && e.kind() == Kind::Busy => unanswered = Some((reply, finish)),
@@ -139,7 +139,7 @@ impl RequestScheduler {
     }
 
     /// Parks a request that a fence has refused. The kernel may hold a directory's lock for it meanwhile.
-    fn wait_for_fence(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
+    fn wait_for_fence(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
         let fenced = self.cache.count_fenced_request();
         let counted = move |is_last| {
             let _fenced = &fenced;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::RequestScheduler;
 use super::schedule::{Finish, Plan, Run, Scheduled};
 use crate::fuse::caller::Caller;
-use crate::fuse::kernel_cache::Stale;
+use crate::fuse::kernel_cache::StaleEntry;
 use crate::store::NodeId;
 
 impl RequestScheduler {
@@ -36,7 +36,7 @@ impl RequestScheduler {
                 }
             })
         };
-        plan.after.extend(self.closing_of(id));
+        plan.after.extend(self.writes_to_await(id));
         self.schedule(room, plan, reply, run, move |room, reply, done| {
             let scheduler = room.scheduler();
             finish(room, reply, done.map_err(|e| scheduler.tickets.overtaken(who, id, e)));
@@ -48,7 +48,7 @@ impl RequestScheduler {
     pub(crate) fn after_forgetting_or(
         &self,
         wait: Duration,
-        stale: Stale,
+        stale: StaleEntry,
         then: impl FnOnce() + Send + 'static,
     ) {
         if stale.is_none() {

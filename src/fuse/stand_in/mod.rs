@@ -17,7 +17,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::config::MountSettings;
-use crate::control::stand_in::{Asked, Subject, Treatment, treatment};
+use crate::control::stand_in::{RequestKind, Subject, Treatment, treatment};
 use crate::error::Result;
 use crate::fuse::access::AccessControl;
 use crate::fuse::access::entry::RequestName;
@@ -105,7 +105,7 @@ impl StandInScreen {
     pub(super) fn screen<R: Send + 'static>(
         &self,
         who: Caller,
-        asked: Asked<'_>,
+        asked: RequestKind<'_>,
         about: About<'_>,
         reply: R,
         fail: fn(R, Errno),
@@ -135,13 +135,13 @@ impl StandInScreen {
         None
     }
 
-    fn judge(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
+    fn judge(&self, who: Caller, asked: RequestKind<'_>, about: About<'_>) -> Verdict {
         let subject = self.subject_in_stand_in(who, about);
         match (treatment(&self.disk, asked, subject), subject, about) {
             (Treatment::Serve | Treatment::Warn, ..) => Verdict::Serve,
             (Treatment::Refuse, ..) => Verdict::Fail(Errno::ENOSPC),
             (Treatment::Fail, ..) => Verdict::Fail(Errno::ENODEV),
-            (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, Asked::Unlink) => {
+            (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, RequestKind::Unlink) => {
                 match self.refused_put(who, name) {
                     Some(_) => Verdict::ServeSuperseded,
                     None => self.wait_in_retry(who, name),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use fuser::{Errno, INodeNo};
 
 use super::{About, StandInScreen, Verdict};
-use crate::control::stand_in::{Asked, Subject};
+use crate::control::stand_in::{RequestKind, Subject};
 use crate::fuse::access::entry::RequestName;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::errno;
@@ -32,9 +32,9 @@ impl StandInScreen {
             let verdict = match &name {
                 Some(name) => {
                     screen.prepare_lookup(who, name);
-                    screen.judge_walk(who, Asked::Lookup, About::Name(name))
+                    screen.judge_walk(who, RequestKind::Lookup, About::Name(name))
                 }
-                None => screen.judge_walk(who, Asked::Getattr, About::Inode(ino)),
+                None => screen.judge_walk(who, RequestKind::Getattr, About::Inode(ino)),
             };
             if let Some(reply) = screen.enforce(verdict, who, reply, fail) {
                 serve(reply);
@@ -67,7 +67,7 @@ impl StandInScreen {
         }
     }
 
-    fn judge_walk(&self, who: Caller, asked: Asked<'_>, about: About<'_>) -> Verdict {
+    fn judge_walk(&self, who: Caller, asked: RequestKind<'_>, about: About<'_>) -> Verdict {
         if self.disk.opening_store().is_none() {
             return self.judge(who, asked, about);
         }
@@ -75,9 +75,9 @@ impl StandInScreen {
             return Verdict::Hold;
         }
         let asked = match calling_thread::purpose(who.tid) {
-            Some(Purpose::List) => Asked::Readdir,
-            Some(Purpose::RemoveDirectory) => Asked::Rmdir,
-            Some(Purpose::Unlink) => Asked::Unlink,
+            Some(Purpose::List) => RequestKind::Readdir,
+            Some(Purpose::RemoveDirectory) => RequestKind::Rmdir,
+            Some(Purpose::Unlink) => RequestKind::Unlink,
             // The caller's system call is unknown and may be an unlink, so it must wait.
             None if self.subject_in_stand_in(who, about) == Subject::Unseen => return Verdict::Hold,
             Some(Purpose::Other) | None => asked,

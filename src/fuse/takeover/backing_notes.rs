@@ -74,8 +74,12 @@ impl BackingNote {
             BackingNote::UNKNOWN => {
                 BackingNote { oldest: before(first, (first - 1).max(LEAST_TRIED)), newest: before(first, 1) }
             }
-            BackingNote { oldest, newest: BackingNote::OPEN } if oldest == first => BackingNote { oldest, newest: oldest },
-            BackingNote { oldest, newest: BackingNote::OPEN } => BackingNote { oldest, newest: before(first, 1) },
+            BackingNote { oldest, newest: BackingNote::OPEN } if oldest == first => {
+                BackingNote { oldest, newest: oldest }
+            }
+            BackingNote { oldest, newest: BackingNote::OPEN } => {
+                BackingNote { oldest, newest: before(first, 1) }
+            }
             ended => ended,
         }
     }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 
 use fuser::BackingId;
 
-use super::backing_notes::{BackingNotes, BackingNote, NoteSlot, before, distance};
+use super::backing_notes::{BackingNote, BackingNotes, NoteSlot, before, distance};
 use crate::error::Result;
 use crate::fuse::passthrough;
 use crate::os::backing::Registrar;

@@ -267,11 +267,20 @@ mod tests {
             answer[79] = last;
             answer
         };
-        assert!(are_answers_compatible(&answer(40, 1), &answer(44, 1)) && are_answers_compatible(&answer(44, 1), &answer(40, 1)));
+        assert!(
+            are_answers_compatible(&answer(40, 1), &answer(44, 1))
+                && are_answers_compatible(&answer(44, 1), &answer(40, 1))
+        );
         assert!(are_answers_compatible(&answer(50, 1), &answer(50, 1)));
         assert!(!are_answers_compatible(&answer(40, 1), &answer(44, 2)), "other features");
-        assert!(!are_answers_compatible(&answer(39, 1), &answer(44, 1)) && !are_answers_compatible(&answer(44, 1), &answer(45, 1)));
-        assert!(!are_answers_compatible(&answer(40, 1), &answer(44, 1)[..79]) && !are_answers_compatible(&answer(40, 1), &[]));
+        assert!(
+            !are_answers_compatible(&answer(39, 1), &answer(44, 1))
+                && !are_answers_compatible(&answer(44, 1), &answer(45, 1))
+        );
+        assert!(
+            !are_answers_compatible(&answer(40, 1), &answer(44, 1)[..79])
+                && !are_answers_compatible(&answer(40, 1), &[])
+        );
     }
 
     #[test]

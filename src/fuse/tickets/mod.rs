@@ -13,7 +13,7 @@ use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::opened::OpenedFile;
-use crate::fuse::open_files::retried_lookups::{Held, Retries, TICKET_LIFE};
+use crate::fuse::open_files::retried_lookups::{KeptOpenValue, Retries, TICKET_LIFE};
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::writes::state::Action;
@@ -96,7 +96,7 @@ impl RetryTickets {
         who: Caller,
         at: Option<EntryName>,
         found: Option<NodeId>,
-        kept_open: Option<Held>,
+        kept_open: Option<KeptOpenValue>,
     ) {
         self.cancel(self.retries.with(who, |retry| {
             retry.kept_open = kept_open;

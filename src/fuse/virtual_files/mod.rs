@@ -236,7 +236,7 @@ impl VirtualFiles {
                 let mut requests = self.removals.requests()?;
                 requests
                     .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
-                Some(lines(report::each_named(&self.removals, &requests)?))
+                Some(lines(report::each_with_awaited_hosts(&self.removals, &requests)?))
             }
             VirtualFile::Fleet => Some(lines(report::fleet(&self.removals)?)),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
@@ -329,7 +329,9 @@ impl VirtualFiles {
         if !process::same_process(who.tid, opener) {
             return reply.ok();
         }
-        self.run_unfinished_line_then(who, v, fh, move |_, ended| reply.answer(ended.inspect_err(log_late_failure)));
+        self.run_unfinished_line_then(who, v, fh, move |_, ended| {
+            reply.answer(ended.inspect_err(log_late_failure))
+        });
     }
 
     /// RELEASE of a virtual file. The unfinished lines are run now, since no writer can complete them any more.

@@ -52,7 +52,7 @@ use super::feed_readers::FeedReaders;
 use super::twins::Twins;
 use crate::config::limits;
 use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
-use crate::control::command::{ends_in_open_wait, newlines, whole_lines};
+use crate::control::command::{count_newlines, ends_in_unterminated_wait, whole_lines};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -195,7 +195,7 @@ impl Streams {
         let mut tables = self.tables.lock();
         let Some(stream) = tables.streams.get_mut(&handle) else { return 0 };
         let before = stream.lines;
-        stream.lines += newlines(text);
+        stream.lines += count_newlines(text);
         before
     }
 
@@ -219,7 +219,7 @@ impl Streams {
             written.text.splice(..0, begun.text);
             written.is_confined |= begun.is_confined;
         }
-        if ends_in_open_wait(&written.text) {
+        if ends_in_unterminated_wait(&written.text) {
             return written;
         }
         let rest = written.text.split_off(whole_lines(&written.text));
@@ -239,7 +239,8 @@ impl Streams {
 
     /// The thread that opened a file in which this user has begun a line.
     pub(super) fn opener_of_unfinished_line(&self, handle: u64, who: Caller) -> Option<u32> {
-        let has_begun = |stream: &&Stream| stream.unfinished_lines.iter().any(|begun| begun.who.uid == who.uid);
+        let has_begun =
+            |stream: &&Stream| stream.unfinished_lines.iter().any(|begun| begun.who.uid == who.uid);
         self.tables.lock().streams.get(&handle).filter(has_begun).map(|stream| stream.opener)
     }
 
@@ -378,7 +379,7 @@ impl VirtualFiles {
     /// Sends the second reply to a removal. It lacks the member `quarantined` if that cannot be learnt.
     fn send_removal_result(&self, request: &crate::ledger::Request) {
         let mut done = self.removals.done_here(request);
-        match crate::control::leftovers::of(&self.removals, request, None) {
+        match crate::control::leftovers::reply_members(&self.removals, request, None) {
             Ok(left) => done.extend(left),
             Err(e) => log::warn!("cannot tell what removal {} has left: {e}", request.generation),
         }

@@ -608,7 +608,8 @@ impl Machine {
             return self.request_retry(who, call, inode);
         };
         let is_joined = |node: &usize| {
-            self.write(*node).inode.old().is_some() && self.apply_rule(rules::joins_overwrite, who, *node, flags)
+            self.write(*node).inode.old().is_some()
+                && self.apply_rule(rules::joins_overwrite, who, *node, flags)
         };
         match self.staged_at(key).into_iter().find(is_joined).map(|own| (own, self.write(own).inode)) {
             Some((own, InodeUse::Shared { old })) if old == id(inode) => {

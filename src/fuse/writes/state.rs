@@ -456,7 +456,9 @@ impl Write {
             Event::UnlinkAttempted => self.is_unlink_attempted = true,
             Event::Scanned => self.is_scanned = true,
             Event::GivenTo(process) => add_once(&mut self.readers, process),
-            Event::HiddenFrom(process) if process != Process::UNKNOWN => add_once(&mut self.hidden_from, process),
+            Event::HiddenFrom(process) if process != Process::UNKNOWN => {
+                add_once(&mut self.hidden_from, process)
+            }
             Event::Synced => self.is_synced = true,
             Event::Renamed(name) => self.name = name,
             Event::Deferred if !self.may_be_deferred() => return Action::Refuse,

@@ -223,7 +223,8 @@ impl EtcdLedger {
             if waits.one().is_none() {
                 return Ok(Some(()));
             }
-            let attempts = before.one().map(rows::parse_row::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
+            let attempts =
+                before.one().map(rows::parse_row::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
             let row = FailRow {
                 attempts: attempts + 1,
                 host: self.host.clone(),

@@ -123,7 +123,9 @@ impl Client {
                         }
                         return serde_json::from_value(answer).map_err(|e| garbled(endpoint, e));
                     }
-                    Err(AttemptError::Final(Failure::Auth { .. })) if may_renew && self.reread_credentials() => {
+                    Err(AttemptError::Final(Failure::Auth { .. }))
+                        if may_renew && self.reread_credentials() =>
+                    {
                         may_renew = false;
                         last = format!("{}: user or password have changed", endpoint.name);
                         break;
@@ -227,7 +229,8 @@ impl Client {
         let mut lines = BufReader::new(answer.body_mut().as_reader()).take(limits::ETCD_ANSWER_BYTES);
         let mut line = Vec::new();
         while lines.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
-            if let Some(refusal) = serde_json::from_slice(&line).ok().as_ref().and_then(Refusal::in_response) {
+            if let Some(refusal) = serde_json::from_slice(&line).ok().as_ref().and_then(Refusal::in_response)
+            {
                 return Err(failed(refusal.message));
             }
             heard();
@@ -270,9 +273,13 @@ impl Client {
         };
         let body = json!({ "name": user.name, "password": user.password.expose() }).to_string();
         let answer = match self.send(endpoint, "/v3/auth/authenticate", body.as_bytes(), None) {
-            Err(AttemptError::Final(Failure::Refused { code: code::FAILED_PRECONDITION, .. })) => return Ok(None),
+            Err(AttemptError::Final(Failure::Refused { code: code::FAILED_PRECONDITION, .. })) => {
+                return Ok(None);
+            }
             Err(AttemptError::Final(Failure::Refused { message, .. })) => return Err(refused(message)),
-            Err(AttemptError::BadToken) => return Err(refused("it rejects the user name or password".into())),
+            Err(AttemptError::BadToken) => {
+                return Err(refused("it rejects the user name or password".into()));
+            }
             other => other?,
         };
         let answer: Authenticated =
@@ -318,7 +325,11 @@ impl Client {
             // A plain-text refusal, as for a client certificate with a common name, or for HTTP on a TLS port.
             (400..=407, _) => {
                 let message = one_short_line(&String::from_utf8_lossy(&bytes));
-                Err(AttemptError::Unusable(Failure::Refused { endpoint: endpoint.name.clone(), code: 0, message }))
+                Err(AttemptError::Unusable(Failure::Refused {
+                    endpoint: endpoint.name.clone(),
+                    code: 0,
+                    message,
+                }))
             }
             _ => Err(AttemptError::Transient(format!("HTTP status {status}"))),
         }
@@ -368,7 +379,9 @@ fn classify_refusal(endpoint: &Endpoint, status: u16, refusal: Refusal) -> Attem
         _ if says("not supported for learner") || says("not capable") => AttemptError::Transient(message),
         code::UNAUTHENTICATED => AttemptError::BadToken,
         // The roles have changed since the token was issued, or no token was sent.
-        code::INVALID_ARGUMENT if says("auth store is old") || says("user name is empty") => AttemptError::BadToken,
+        code::INVALID_ARGUMENT if says("auth store is old") || says("user name is empty") => {
+            AttemptError::BadToken
+        }
         code::PERMISSION_DENIED => AttemptError::Final(Failure::Auth { endpoint: name, message }),
         code::UNAVAILABLE | code::CANCELLED | code::DEADLINE_EXCEEDED => AttemptError::Transient(message),
         code::RESOURCE_EXHAUSTED if !says("database space") => AttemptError::Transient(message),

@@ -34,7 +34,9 @@ impl EtcdLedger {
         let mut baseline = Baseline::default();
         for entry in &baselines.kvs {
             match self.parse_key("baseline", entry, keys::to_scope) {
-                Some(Scope::Global) => baseline.generation = rows::parse_row::<BaselineRow>(entry)?.generation,
+                Some(Scope::Global) => {
+                    baseline.generation = rows::parse_row::<BaselineRow>(entry)?.generation
+                }
                 Some(Scope::Tenant(tenant)) => drop(baseline.named.insert(tenant, rows::parse_row(entry)?)),
                 None => {}
             }
@@ -153,7 +155,11 @@ fn choose_deleted<'a>(
         return Ok(deleted);
     }
     for tenant in named.keys().filter(|tenant| !in_use.contains(tenant) && !floors.contains_key(tenant)) {
-        deleted.push(DeletedTenant { latest: Generation(0), scope: Scope::Tenant(tenant.clone()), floor: None });
+        deleted.push(DeletedTenant {
+            latest: Generation(0),
+            scope: Scope::Tenant(tenant.clone()),
+            floor: None,
+        });
     }
     Ok(deleted)
 }

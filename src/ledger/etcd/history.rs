@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::failure::corrupt;
-use super::rows::{self, StoredRequest, RequestRow};
+use super::rows::{self, RequestRow, StoredRequest};
 use super::wire::{KeyValue, RangeResponse};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::request::Request;

@@ -82,7 +82,9 @@ impl EtcdLedger {
             change.insert(0, Op::put(&self.keys.has_stamp(storage), ""));
         }
         change.push(stamp);
-        change.chunks(limits::ETCD_MARKS_AT_ONCE).try_for_each(|part| self.commit_as_member(storage, part.to_vec()))
+        change
+            .chunks(limits::ETCD_MARKS_AT_ONCE)
+            .try_for_each(|part| self.commit_as_member(storage, part.to_vec()))
     }
 
     fn tenants_of(&self, storage: Uuid) -> Result<BTreeSet<Tenant>> {
@@ -93,7 +95,7 @@ impl EtcdLedger {
     }
 
     /// Whether another member than `own` has a tenant, or may have it without etcd's knowledge.
-    pub(crate) fn may_have_tenant_elsewhere(&self, own: Uuid, tenant: &Tenant) -> Result<bool> {
+    pub(crate) fn may_another_member_have_tenant(&self, own: Uuid, tenant: &Tenant) -> Result<bool> {
         let [members] = self.read_paged(["storage"])?;
         let others: Vec<Uuid> = members
             .kvs
@@ -108,7 +110,9 @@ impl EtcdLedger {
         for part in others.chunks(limits::ETCD_QUESTIONS / 3) {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [has, stamp, session] in found.as_chunks().0 {
-                if has.one().is_some() || !is_tenant_list_current(text_of(stamp), session.one().is_some(), bumped) {
+                if has.one().is_some()
+                    || !is_tenant_list_current(text_of(stamp), session.one().is_some(), bumped)
+                {
                     return Ok(true);
                 }
             }
@@ -136,7 +140,11 @@ impl EtcdLedger {
         let [lists] = self.read_paged(["has"])?;
         let to_tenant = |rest: &str| keys::to_scope(rest.split_once('/')?.1)?.tenant().cloned();
         Ok(Some(
-            lists.kvs.iter().filter_map(|entry| to_tenant(self.keys.after_kind("has", &entry.key.0)?)).collect(),
+            lists
+                .kvs
+                .iter()
+                .filter_map(|entry| to_tenant(self.keys.after_kind("has", &entry.key.0)?))
+                .collect(),
         ))
     }
 
@@ -149,7 +157,10 @@ impl EtcdLedger {
         if found.one().map(|entry| &entry.value.0[..]) == text.as_ref().map(String::as_bytes) {
             return Ok(());
         }
-        self.commit_as_member(storage, vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))])
+        self.commit_as_member(
+            storage,
+            vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))],
+        )
     }
 
     /// The files that removals have left, for each store that has any.

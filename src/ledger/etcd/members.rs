@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::rows::{self, Members, Registration, SessionRow, StorageRow};
-use super::wire::{Compare, LeaseGranted, Int, Op, RangeResponse, LeaseRenewed};
+use super::wire::{Compare, Int, LeaseGranted, LeaseRenewed, Op, RangeResponse};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::Token;
 use crate::ledger::fleet::Census;
@@ -269,7 +269,8 @@ impl EtcdLedger {
     }
 
     fn renew(&self, storage: Uuid, session: &Session) -> Result<()> {
-        let renewed: LeaseRenewed = self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
+        let renewed: LeaseRenewed =
+            self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
         if renewed.result.seconds <= Int(0) {
             return self.begin_session(storage);
         }
@@ -299,7 +300,14 @@ impl EtcdLedger {
         let granted: LeaseGranted =
             self.client.call("/v3/lease/grant", &json!({ "TTL": lease_length.as_secs().to_string() }))?;
         let now = Instant::now();
-        Ok(Session { token, lease: granted.id, lease_length, renewed: now, last_heartbeat: now, previous_revision: Int(0) })
+        Ok(Session {
+            token,
+            lease: granted.id,
+            lease_length,
+            renewed: now,
+            last_heartbeat: now,
+            previous_revision: Int(0),
+        })
     }
 
     fn put_session(&self, storage: Uuid, session: &Session) -> Op {

@@ -246,7 +246,7 @@ impl Ledger for EtcdLedger {
 #[cfg(any(test, feature = "fuzzing"))]
 /// A fuzz target: parses `bytes` as each type of response, and its values as each type of row.
 pub(super) fn fuzz(bytes: &[u8]) {
-    use wire::{Authenticated, LeaseGranted, RangeResponse, Refusal, LeaseRenewed, TxnAnswer, Version};
+    use wire::{Authenticated, LeaseGranted, LeaseRenewed, RangeResponse, Refusal, TxnAnswer, Version};
     drop(serde_json::from_slice::<serde_json::Value>(bytes).map(|answer| Refusal::in_response(&answer)));
     drop(serde_json::from_slice::<LeaseGranted>(bytes));
     drop(serde_json::from_slice::<LeaseRenewed>(bytes));
@@ -260,7 +260,10 @@ pub(super) fn fuzz(bytes: &[u8]) {
         drop(rows::member(&RangeResponse::default(), &found));
         for entry in &found.kvs {
             drop(rows::to_floor(entry));
-            drop(rows::parse_row::<rows::RequestRow>(entry).map(|row| row.request(crate::scope::Generation(1))));
+            drop(
+                rows::parse_row::<rows::RequestRow>(entry)
+                    .map(|row| row.request(crate::scope::Generation(1))),
+            );
             drop(rows::parse_row::<rows::DoneRow>(entry));
             drop(rows::parse_row::<rows::BaselineRow>(entry));
             drop(rows::parse_row::<rows::FailRow>(entry));

@@ -147,9 +147,10 @@ impl EtcdLedger {
     /// Fails if the storage's daemon runs. A crashed daemon keeps its lease for a while, so this waits until a renewal is
     /// overdue, or fails if that would take too long. Returns the revision of the dead daemon's session, or 0.
     fn require_absent(&self, storage: Uuid) -> Result<Int> {
-        let takes_long =
-            self.pace_without_jitter().latest_renewal().as_secs().cast_signed() > limits::ETCD_ABSENCE_SECONDS;
-        let mut may_wait = |host: &str| if takes_long { Err(daemon_running_error(storage, host)) } else { Ok(()) };
+        let takes_long = self.pace_without_jitter().latest_renewal().as_secs().cast_signed()
+            > limits::ETCD_ABSENCE_SECONDS;
+        let mut may_wait =
+            |host: &str| if takes_long { Err(daemon_running_error(storage, host)) } else { Ok(()) };
         match self.watch_session(storage, &mut may_wait)? {
             Liveness::Silent { session } => Ok(session),
             Liveness::Stopped { .. } => Ok(Int(0)),

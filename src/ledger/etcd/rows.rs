@@ -272,7 +272,11 @@ pub(super) struct StoredRequest {
 }
 
 /// Derives a request's targets and state. For a complete request, `marks` needs only the retired storages' watermarks.
-pub(super) fn assemble(made: StoredRequest, members: &Members, marks: &BTreeMap<Uuid, Applied>) -> Result<Request> {
+pub(super) fn assemble(
+    made: StoredRequest,
+    members: &Members,
+    marks: &BTreeMap<Uuid, Applied>,
+) -> Result<Request> {
     let StoredRequest { generation, row, done, failed } = made;
     let mut request = row.request(generation)?;
     let has_done = |id: &Uuid| {

@@ -200,7 +200,8 @@ impl EtcdLedger {
     pub(crate) fn keys_by_kind(&self) -> std::collections::BTreeMap<String, usize> {
         let mut kinds = std::collections::BTreeMap::from(super::keys::KINDS.map(|kind| (kind.to_owned(), 0)));
         for (key, _) in self.dump_for_a_test() {
-            let kind = self.keys.after_prefix(key.as_bytes()).and_then(|name| name.split('/').next()).unwrap();
+            let kind =
+                self.keys.after_prefix(key.as_bytes()).and_then(|name| name.split('/').next()).unwrap();
             *kinds.entry(kind.to_owned()).or_default() += 1;
         }
         kinds

@@ -20,7 +20,8 @@ impl EtcdLedger {
         let applied = disk.applied();
         let [row, acked] =
             self.read([Range::one(&self.keys.storage(storage)), self.keys.acks_of(storage)])?;
-        let first = rows::parse_row::<StorageRow>(row.one().ok_or_else(|| not_a_member_error(storage))?)?.first;
+        let first =
+            rows::parse_row::<StorageRow>(row.one().ok_or_else(|| not_a_member_error(storage))?)?.first;
         let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
         let mut lowered = Vec::new();
         for (scope, generation) in scopes_above(&acked, first) {

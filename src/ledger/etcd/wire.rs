@@ -397,7 +397,9 @@ mod tests {
 
     #[test]
     fn refusals_are_found_wherever_they_stand() {
-        let of = |text: &str| Refusal::in_response(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message));
+        let of = |text: &str| {
+            Refusal::in_response(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message))
+        };
         // The error formats of etcd 3.4, of 3.5 and later, and of the streams of both.
         for (answer, code) in [
             (r#"{"error":"etcdserver: x","message":"etcdserver: x","code":14}"#, 14),

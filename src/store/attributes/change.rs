@@ -20,7 +20,7 @@ use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
 
 pub(crate) use crate::store::disk::user_attributes::PIN;
 pub use crate::store::disk::user_attributes::copy_attributes;
-/// Changes of attributes; `None` leaves one as it is.
+/// Changes of attributes. `None` or `SetTime::Keep` leaves one as it is.
 #[derive(Debug, Clone, Copy)]
 pub struct SetAttr {
     /// Permission bits.
@@ -208,12 +208,12 @@ impl AttributeWriter {
         if self.lifetimes.retention(id).is_none() || self.disk.health().is_failed() {
             return Ok(false);
         }
-        let Ok(home) = self.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home)) else {
+        let Ok(tenant_epoch) = self.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home)) else {
             return Ok(false);
         };
-        let _lease = home.fence.enter(home.epoch)?;
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.records.lock_key_to_change(id)? else { return Ok(false) };
-        let Ok(Some(file)) = home.dir.open_known(locked.place.on_disk(&home).path()) else {
+        let Ok(Some(file)) = tenant_epoch.dir.open_known(locked.place.on_disk(&tenant_epoch).path()) else {
             return Ok(false);
         };
         let attr = os::stat(&file)?;

@@ -121,7 +121,7 @@ impl StreamingChecksum {
 /// A checksum that was computed without holding the key's lock, so an edit may have outdated it. `size_bytes` and
 /// `edits` allow checking for such an edit.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Summed {
+pub(in crate::store) struct UnlockedChecksum {
     pub(in crate::store) value: u64,
     pub(in crate::store) size_bytes: u64,
     /// The node's edit count (`Writes::edits_of`) before the checksum was computed.

@@ -68,7 +68,11 @@ impl Spare {
         self.retry_if(|_| true, run)
     }
 
-    fn retry_if<T>(&self, may_release: fn(&SpareFile) -> bool, mut run: impl FnMut() -> Result<T>) -> Result<T> {
+    fn retry_if<T>(
+        &self,
+        may_release: fn(&SpareFile) -> bool,
+        mut run: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
         let first = run();
         let is_full = first.as_ref().is_err_and(|e| e.is_full_disk());
         let Some(shared) = self.0.as_ref().filter(|_| is_full) else { return first };
@@ -96,7 +100,7 @@ impl Spare {
         let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
         if state.users == 0 && !state.is_complete {
             let bytes = if state.is_only_for_quarantine { QUARANTINE_BYTES } else { SPARE_BYTES };
-            state.is_complete = os::hold_blocks(&state.file, bytes);
+            state.is_complete = os::reserve_blocks(&state.file, bytes);
         }
     }
 }

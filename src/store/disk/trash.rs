@@ -31,7 +31,7 @@ impl Trashed {
     }
 
     /// The directory's path relative to the store, for messages.
-    pub(in crate::store) fn shown(&self) -> String {
+    pub(in crate::store) fn path_in_store(&self) -> String {
         format!("{}/{}/{}/{}", layout::DATA, layout::TRASH, self.generation, self.name)
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     fn names_in_the_trash_have_one_spelling() {
         let trashed = Trashed::parse(Generation(7), b"a.b@3.12").unwrap();
         assert_eq!((trashed.tenant.as_str(), trashed.epoch), ("a.b", Epoch(3)));
-        assert_eq!(trashed.shown(), "data/.trash/7/a.b@3.12");
+        assert_eq!(trashed.path_in_store(), "data/.trash/7/a.b@3.12");
         for bad in ["a", "a@3", "@3.1", "a@.1", "a@03.1", "a@3.x", ".a@3.1", "a@3.1.2"] {
             assert_eq!(Trashed::parse(Generation(7), bad.as_bytes()), None, "{bad}");
         }

@@ -14,7 +14,7 @@ use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::Summed;
+use crate::store::disk::checksum::UnlockedChecksum;
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
@@ -108,7 +108,7 @@ impl ValueEditor {
         &self,
         id: NodeId,
         file: &File,
-        streamed_sum: Option<Summed>,
+        streamed_sum: Option<UnlockedChecksum>,
     ) -> Result<()> {
         self.hits.end_read_write(id, file);
         let ended = self.remove_editor(id, file, streamed_sum);
@@ -124,7 +124,7 @@ impl ValueEditor {
         ended
     }
 
-    fn remove_editor(&self, id: NodeId, file: &File, streamed_sum: Option<Summed>) -> Result<()> {
+    fn remove_editor(&self, id: NodeId, file: &File, streamed_sum: Option<UnlockedChecksum>) -> Result<()> {
         let (left, linked) = {
             let mut index = self.index.lock();
             let linked = index.linked(id).is_ok();
@@ -159,7 +159,7 @@ impl ValueEditor {
     }
 
     /// Writes a record's current length and checksum into its metadata, and clears its editing flag.
-    fn finalize_record(&self, id: NodeId, file: &File, streamed_sum: Option<Summed>) -> Result<()> {
+    fn finalize_record(&self, id: NodeId, file: &File, streamed_sum: Option<UnlockedChecksum>) -> Result<()> {
         // Compute the checksum before locking the key, or lookups of the key would wait for the read.
         let sum = streamed_sum
             .filter(|s| s.edits == self.writes.edits_of(id))

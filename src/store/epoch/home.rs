@@ -72,7 +72,7 @@ impl TenantEpoch {
     }
 
     /// Returns the tenant and the epoch, for use as a map key.
-    pub(in crate::store) fn under(&self) -> (Tenant, Epoch) {
+    pub(in crate::store) fn tenant_and_epoch(&self) -> (Tenant, Epoch) {
         (self.tenant.clone(), self.epoch)
     }
 

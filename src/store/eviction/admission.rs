@@ -141,7 +141,11 @@ impl LimitState {
 }
 
 /// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
-pub(in crate::store) fn next_step(rooms: &[LimitState], bytes: u64, has_reserve: bool) -> Option<(&LimitState, Remedy)> {
+pub(in crate::store) fn next_step(
+    rooms: &[LimitState],
+    bytes: u64,
+    has_reserve: bool,
+) -> Option<(&LimitState, Remedy)> {
     for obstacle in Obstacle::FIRMEST_FIRST {
         let mut blocked = rooms.iter().filter(|room| room.missing_bytes(bytes, obstacle) > 0);
         let room = match obstacle {
@@ -263,8 +267,10 @@ mod tests {
             for (size, bytes) in (0..=16).flat_map(|size| [(size, 1), (size, 3)]) {
                 let exact = room(Limit::Quota, size, content, bytes);
                 let sum = |obstacle| tally(content).unevictable(obstacle);
-                let bounded =
-                    LimitState { tally: Some(Tally::default().with_obstacles(exact.level.target, sum)), ..exact };
+                let bounded = LimitState {
+                    tally: Some(Tally::default().with_obstacles(exact.level.target, sum)),
+                    ..exact
+                };
                 for (room, has_reserve) in [(exact, false), (bounded, true)] {
                     let decided = next_step(&[room], bytes, has_reserve).map(|(_, remedy)| remedy);
                     assert_eq!(decided, by_trying(content, size, bytes, has_reserve), "{room:?}");

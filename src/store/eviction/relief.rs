@@ -242,8 +242,9 @@ mod tests {
         let mut relief = Relief::default();
         let now = Instant::now();
         // The program takes 10 MiB a second, and uses up the margin every 10 seconds.
-        let allowed = [0, 1, 2]
-            .map(|n| relief.most_to_evict(of_others(n * 100 * MIB), 64 * MIB, now + Duration::from_secs(n * 10)));
+        let allowed = [0, 1, 2].map(|n| {
+            relief.most_to_evict(of_others(n * 100 * MIB), 64 * MIB, now + Duration::from_secs(n * 10))
+        });
         assert_eq!(allowed, [u64::MAX, u64::MAX, 0]);
     }
 

@@ -124,7 +124,11 @@ impl Evicting {
             }
             if turn.is_over() {
                 // If every deletion failed, do not ask for another turn, or a broken disk would keep the keeper spinning.
-                break if keys == 0 && !victims.stuck.is_empty() { EvictionEnd::Lacking } else { EvictionEnd::TurnOver };
+                break if keys == 0 && !victims.stuck.is_empty() {
+                    EvictionEnd::Lacking
+                } else {
+                    EvictionEnd::TurnOver
+                };
             }
         };
         Evicted { keys, end, most_left: victims.most }

@@ -164,7 +164,9 @@ impl<'a> Victims<'a> {
                 }
                 Choice::Again => continue,
                 Choice::Wait => {}
-                Choice::NoVictim(EvictionEnd::RoomComes) if self.takes_room_of_later_puts(&mut index, lacking) => {
+                Choice::NoVictim(EvictionEnd::RoomComes)
+                    if self.takes_room_of_later_puts(&mut index, lacking) =>
+                {
                     continue;
                 }
                 Choice::NoVictim(end) => {
@@ -227,7 +229,8 @@ impl<'a> Victims<'a> {
             return self.choice(index, Search::Nothing, true);
         }
         // Keys in a reserve are evicted only for the room that its own tenant's puts want.
-        let wanted = level.limit.amount_in(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
+        let wanted =
+            level.limit.amount_in(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
         if self.is_leaving(index, Some(put.tenant), wanted) {
             return Choice::Wait;
         }
@@ -265,7 +268,8 @@ impl<'a> Victims<'a> {
         if let Some(swap) = self.swap.as_mut().filter(|_| victim.is_from_reserve) {
             swap.note_evicted(victim.bytes);
         }
-        self.most = self.most.saturating_sub(self.level.limit.amount_in(Usage { bytes: victim.bytes, keys: 1 }));
+        self.most =
+            self.most.saturating_sub(self.level.limit.amount_in(Usage { bytes: victim.bytes, keys: 1 }));
     }
 }
 
@@ -306,7 +310,9 @@ impl Evicting {
                 Search::Again if may_block("a long search").is_err() => break,
                 Search::Again => {}
                 // Another thread may have evicted the surplus meanwhile.
-                Search::Nothing if Limit::Quota.used(&index) != used_before => return Err(EvictionEnd::RoomComes),
+                Search::Nothing if Limit::Quota.used(&index) != used_before => {
+                    return Err(EvictionEnd::RoomComes);
+                }
                 Search::Nothing => return Err(self.end_without_victim(&index, Limit::Quota)),
             }
         }

@@ -91,7 +91,13 @@ impl Evicting {
 
     /// Begins or continues the eviction for one limit, and returns the number of keys evicted. The limit is first
     /// reduced by `ahead`, which stays free for values that are still growing.
-    fn evict_for_limit(&self, limit: Limit, ahead: u64, unfinished: &mut UnfinishedEvictions, turn: Turn) -> u64 {
+    fn evict_for_limit(
+        &self,
+        limit: Limit,
+        ahead: u64,
+        unfinished: &mut UnfinishedEvictions,
+        turn: Turn,
+    ) -> u64 {
         let left = unfinished.evictions.remove(&limit);
         let index = self.index.lock();
         let size = self.quotas.level(&index, limit).size.saturating_sub(ahead);

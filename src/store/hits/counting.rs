@@ -143,14 +143,14 @@ impl HitCounter {
     /// Counts a miss of a batched look-up, unless a batched look-up has recently missed the same name.
     pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
         let mut index = self.index.lock();
-        let Ok(home) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };
+        let Ok(tenant_epoch) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };
         let hash = index.hash(dir.slot(), name);
         if index.missed.put(hash, ()).is_none() {
             if index.missed.len() > MISSES_REMEMBERED {
                 index.missed.pop_lru();
             }
-            self.increment(&home.counters, |c| &c.misses);
-            self.sample_miss(index, &home.tenant, dir, name);
+            self.increment(&tenant_epoch.counters, |c| &c.misses);
+            self.sample_miss(index, &tenant_epoch.tenant, dir, name);
         }
     }
 

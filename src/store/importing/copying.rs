@@ -329,7 +329,8 @@ impl Import<'_> {
                 if walker.is_over() {
                     return Ok(());
                 }
-                self.import_row(row).map_err(|e| e.context(format!("cannot import {}", self.display_path(row))))?;
+                self.import_row(row)
+                    .map_err(|e| e.context(format!("cannot import {}", self.display_path(row))))?;
             }
             walker.found(chunk.len() as u64);
             Ok(())

@@ -115,7 +115,8 @@ impl Index {
             .and_then(|t| self.tenants.get(t as usize))
             .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
         let nodes = &self.nodes;
-        self.order
-            .grow_up_some(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| may_precede_in_run(nodes, tenant, id))
+        self.order.grow_up_some(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| {
+            may_precede_in_run(nodes, tenant, id)
+        })
     }
 }

@@ -271,8 +271,8 @@ impl<'a> BulkLoad<'a> {
         };
         let threads = pipeline::threads_for(hashes.len() as u64);
         names.fill_in_shares(threads.max(1), |shares| {
-            let mut tasks =
-                std::iter::once(FinishTask::Listings(positions)).chain(shares.into_iter().map(FinishTask::Names));
+            let mut tasks = std::iter::once(FinishTask::Listings(positions))
+                .chain(shares.into_iter().map(FinishTask::Names));
             let take = |found: Vec<Listing>| {
                 listings.extend(found);
                 Ok(())

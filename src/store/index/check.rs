@@ -170,7 +170,8 @@ impl Index {
             sum.usage.bytes += self.attached.shadow_bytes(tenant.home.number);
             sum
         };
-        let (sums, served): (Vec<TenantSums>, _) = (self.tenants.iter().map(with_hidden).collect(), of_nodes.served);
+        let (sums, served): (Vec<TenantSums>, _) =
+            (self.tenants.iter().map(with_hidden).collect(), of_nodes.served);
         let mut differ = |what: &str, is: String, counted: String| {
             if is != counted {
                 found.push(format!("{what} {is}, but the accounting says {counted}"));
@@ -192,9 +193,9 @@ impl Index {
         }
         differ("the store has", amount(total), amount(self.usage));
         differ("the store has", pinned(pinned_bytes), pinned(self.pinned_bytes));
-        let held = self.tenants.iter().map(TenantEntry::held_bytes).sum::<u64>();
+        let held = self.tenants.iter().map(TenantEntry::protected_bytes).sum::<u64>();
         let bytes = |n: u64| format!("{n} bytes in reserve");
-        differ("the tenants keep", bytes(held), bytes(self.held_bytes));
+        differ("the tenants keep", bytes(held), bytes(self.protected_bytes));
         let bytes = |n: u64| format!("{n} bytes for values being published");
         differ("the tenants keep", bytes(reserved_bytes), bytes(self.reserved_bytes));
         differ("the attached directory serves", amount(served), amount(self.attached.served));

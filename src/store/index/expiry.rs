@@ -135,7 +135,7 @@ impl Index {
     /// Finds values that may have a time to live (with `all`, every value), in one batch of a scan of the index. The
     /// batch starts at slot `at`, and ends after `slots` slots or `most` values. Also returns the slot at which the next
     /// batch starts, or `Slot::MAX` if the scan is complete.
-    pub(in crate::store) fn mortal_from(
+    pub(in crate::store) fn values_with_ttl_from(
         &self,
         at: Slot,
         all: bool,

@@ -27,7 +27,7 @@ impl Index {
 
     /// Returns the visible entries of a linked directory, or `None` if a removal has hidden them. Fails if
     /// the directory itself is hidden.
-    pub(in crate::store) fn found_in(&self, dir: NodeId) -> Result<Option<&Children>> {
+    pub(in crate::store) fn visible_entries(&self, dir: NodeId) -> Result<Option<&Children>> {
         let children = &self.dir(dir)?.children;
         if self.is_hidden(dir) {
             return Err(Error::new(Kind::NotFound, "no such directory any more"));

@@ -82,8 +82,8 @@ pub struct Index {
     pub(super) grants: HashMap<NodeId, grants::Grant>,
     /// The bytes of pinned values, which are exempt from eviction.
     pub pinned_bytes: u64,
-    /// The bytes that pins and reserves protect from eviction by other tenants: the sum of [`TenantEntry::held_bytes`].
-    pub(in crate::store) held_bytes: u64,
+    /// The bytes that pins and reserves protect from eviction by other tenants: the sum of [`TenantEntry::protected_bytes`].
+    pub(in crate::store) protected_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
     /// The evictions that are under way.
@@ -118,7 +118,7 @@ pub struct Index {
     keys_with_bytes: HashMap<u32, u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
     /// have the value open.
-    pub(super) held: HashMap<NodeId, u32>,
+    pub(super) protected_empty_values: HashMap<NodeId, u32>,
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
     /// Each tenant's bytes read and written, and which values have not been read yet.
@@ -147,7 +147,7 @@ tables!(Index {
     missed,
     vacancies,
     keys_with_bytes,
-    held,
+    protected_empty_values,
     traffic
 });
 
@@ -178,7 +178,7 @@ impl Index {
             reserved_keys: 0,
             grants: HashMap::new(),
             pinned_bytes: 0,
-            held_bytes: 0,
+            protected_bytes: 0,
             order,
             departures: Default::default(),
             waiting: Default::default(),
@@ -195,7 +195,7 @@ impl Index {
             missed: LruCache::unbounded(),
             vacancies: LruCache::unbounded(),
             keys_with_bytes: HashMap::new(),
-            held: HashMap::new(),
+            protected_empty_values: HashMap::new(),
             newest: None,
             traffic: Traffic::default(),
         }

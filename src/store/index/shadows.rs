@@ -25,7 +25,7 @@ pub(in crate::store) struct AttachedUsage {
     transactions: Vec<NodeId>,
     /// Whether the attached directory is on another filesystem, so that deleting from it frees no space on the store's
     /// disk.
-    pub(in crate::store) elsewhere: bool,
+    pub(in crate::store) is_on_other_filesystem: bool,
 }
 
 tables!(AttachedUsage { shadows, transactions });

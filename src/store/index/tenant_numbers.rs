@@ -67,8 +67,12 @@ impl Index {
                 &self.tenants[*number as usize];
             // Leases and the tenant's earlier epochs each hold a reference to the fence, so its count shows whether any
             // remain.
-            let is_referenced = Arc::strong_count(tenant_epoch) > 1 || Arc::strong_count(&tenant_epoch.fence) > 1;
-            !is_referenced && !nodes.contains_key(&*number) && *usage == Usage::default() && *reserved_bytes == 0
+            let is_referenced =
+                Arc::strong_count(tenant_epoch) > 1 || Arc::strong_count(&tenant_epoch.fence) > 1;
+            !is_referenced
+                && !nodes.contains_key(&*number)
+                && *usage == Usage::default()
+                && *reserved_bytes == 0
         };
         let unused: Vec<u32> = removed.extract_if(.., is_unused).collect();
         for number in unused {

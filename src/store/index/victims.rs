@@ -48,7 +48,7 @@ pub(in crate::store) struct Exclusions<'a> {
 
 impl TenantEntry {
     /// The tenant's bytes that no other tenant's writes can evict.
-    pub(in crate::store) fn held_bytes(&self) -> u64 {
+    pub(in crate::store) fn protected_bytes(&self) -> u64 {
         if self.never_evicts() {
             return self.charged_bytes().max(self.pinned_bytes);
         }
@@ -61,17 +61,17 @@ impl Index {
     pub(in crate::store) fn hold(&mut self, id: NodeId) -> bool {
         let linked = self.linked(id).is_ok();
         if linked {
-            *self.held.entry(id).or_default() += 1;
+            *self.protected_empty_values.entry(id).or_default() += 1;
         }
         linked
     }
 
     /// Ends one [`Index::hold`].
     pub(in crate::store) fn let_go(&mut self, id: NodeId) {
-        if let Some(holders) = self.held.get_mut(&id) {
+        if let Some(holders) = self.protected_empty_values.get_mut(&id) {
             *holders -= 1;
             if *holders == 0 {
-                self.held.remove(&id);
+                self.protected_empty_values.remove(&id);
                 self.waiting.wake(None);
             }
         }
@@ -80,7 +80,7 @@ impl Index {
     /// Returns whether a value has a writer, or is protected by `hold`. Such a value is neither evicted nor expired.
     pub(in crate::store) fn is_in_use(&self, id: NodeId) -> bool {
         self.get(id).is_ok_and(|node| node.writers > 0)
-            || (!self.held.is_empty() && self.held.contains_key(&id))
+            || (!self.protected_empty_values.is_empty() && self.protected_empty_values.contains_key(&id))
     }
 
     /// Pins a linked node without an end, or unpins it. Either ends its retention.
@@ -126,9 +126,9 @@ impl Index {
 
     /// The bytes that eviction cannot free to make room for tenant `number`: all pinned bytes, and the other tenants'
     /// reserves.
-    pub(in crate::store) fn held_from(&self, number: u32) -> u64 {
+    pub(in crate::store) fn protected_from(&self, number: u32) -> u64 {
         let own = self.tenants.get(number as usize);
-        self.held_bytes - own.map_or(0, |t| t.held_bytes() - t.pinned_bytes)
+        self.protected_bytes - own.map_or(0, |t| t.protected_bytes() - t.pinned_bytes)
     }
 
     /// Returns whether a tenant stays within its reserve if it gets another `bytes`.
@@ -137,12 +137,12 @@ impl Index {
         reserve > 0 && self.promised_to(number).saturating_add(bytes) <= reserve
     }
 
-    /// Changes a tenant's entry, updates the store's `held_bytes`, and wakes the puts that may now have room.
+    /// Changes a tenant's entry, updates the store's `protected_bytes`, and wakes the puts that may now have room.
     pub(in crate::store) fn change_tenant(&mut self, number: u32, change: impl FnOnce(&mut TenantEntry)) {
         if let Some(tenant) = self.tenants.get_mut(number as usize) {
-            self.held_bytes -= tenant.held_bytes();
+            self.protected_bytes -= tenant.protected_bytes();
             change(tenant);
-            self.held_bytes += tenant.held_bytes();
+            self.protected_bytes += tenant.protected_bytes();
             self.waiting.wake(Some(number));
         }
     }
@@ -161,7 +161,8 @@ impl Index {
             return Search::Nothing;
         }
         let is_excluded = |index: &Index, node: &Node, id| {
-            let is_elsewhere = index.attached.elsewhere && node.content.source == Source::Attached;
+            let is_elsewhere =
+                index.attached.is_on_other_filesystem && node.content.source == Source::Attached;
             Some(id) == except.protect
                 || except.skip.contains(&id)
                 || except.chosen.contains(&id)

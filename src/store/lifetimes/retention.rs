@@ -197,7 +197,8 @@ impl Level {
     /// How much a put that `adds` this usage and lacks `lacking` must free until only retained keys are in its way.
     pub(in crate::store) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
-        let excess = self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
+        let excess =
+            self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
         lacking.max(excess).saturating_sub(index.retained_of(self.limit))
     }
 }

@@ -267,8 +267,12 @@ impl Lifetimes {
             return false;
         }
         let all = self.ttls.own.load(Ordering::Relaxed);
-        let (ids, mut next) =
-            self.index.lock().mortal_from(round.at, all, limits::AGED_SLOTS_AT_ONCE, limits::AGED_AT_ONCE);
+        let (ids, mut next) = self.index.lock().values_with_ttl_from(
+            round.at,
+            all,
+            limits::AGED_SLOTS_AT_ONCE,
+            limits::AGED_AT_ONCE,
+        );
         for id in ids {
             // Yield between keys, so that this background scan does not delay clients.
             std::thread::yield_now();

@@ -189,7 +189,8 @@ impl SpaceMeter {
         };
         let stored = index.charged().bytes;
         let live = index.tenants.iter().filter(|tenant| tenant.live);
-        let spared = space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.held_bytes);
+        let spared =
+            space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.protected_bytes);
         Holdings {
             tenants: written.keys().chain(unlinked.keys()).map(holding).collect(),
             written_bytes: written.values().sum(),
@@ -198,7 +199,7 @@ impl SpaceMeter {
             space,
             watermark_bytes: stored - percent(stored, self.settings.quota.high_percent),
             evictable_bytes: stored.saturating_sub(spared),
-            reserve_bytes: index.reserves_but(None),
+            reserve_bytes: index.guaranteed_bytes_except(None),
             unused_reserve_bytes: live.map(|t| t.guaranteed_bytes().saturating_sub(t.charged_bytes())).sum(),
         }
     }

@@ -60,7 +60,9 @@ impl Tally {
         };
         let reserves = match limit.tenant() {
             Some(_) => 0,
-            None => writer.map_or(index.held_bytes, |number| index.held_from(number)) - with_retained,
+            None => {
+                writer.map_or(index.protected_bytes, |number| index.protected_from(number)) - with_retained
+            }
         };
         let retained = index.retained_of(limit);
         Tally { pinned: with_retained - retained, retained, reserves, ..Tally::default() }
@@ -77,7 +79,8 @@ impl Tally {
         for obstacle in Obstacle::FIRMEST_FIRST.into_iter().rev() {
             let bytes = harmless.unwrap_or_else(|| unevictable(obstacle));
             harmless = (bytes <= harmless_bytes).then_some(bytes);
-            self.in_the_way[obstacle as usize] = bytes.saturating_sub(self.pins_and_reserves() + self.retained);
+            self.in_the_way[obstacle as usize] =
+                bytes.saturating_sub(self.pins_and_reserves() + self.retained);
         }
         self
     }
@@ -199,7 +202,7 @@ impl SpaceMeter {
                 _ => 0,
             };
             let kept = tenant.pinned_bytes + spared_bytes.get(&number).unwrap_or(&0) + directories;
-            if is_other { kept.max(tenant.held_bytes()) } else { kept }
+            if is_other { kept.max(tenant.protected_bytes()) } else { kept }
         }
     }
 
@@ -207,7 +210,7 @@ impl SpaceMeter {
     fn spared_values(&self, index: &Index, put: Put, obstacle: Obstacle) -> HashSet<NodeId> {
         let mut spared: HashSet<NodeId> = put.replaces.into_iter().collect();
         if obstacle >= Obstacle::InUse {
-            spared.extend(index.held.keys());
+            spared.extend(index.protected_empty_values.keys());
             let edits = self.writes.edited().into_iter();
             spared
                 .extend(edits.filter(|it| obstacle >= Obstacle::Passing || !it.is_closing).map(|it| it.node));
@@ -244,7 +247,7 @@ impl Index {
         let mut kept_bytes = Tally::from_totals(self, Limit::Quota, None).unevictable(Obstacle::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
             let Some(tenant) = self.tenants.get(number as usize) else { continue };
-            kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.held_bytes());
+            kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.protected_bytes());
         }
         self.charged().bytes.saturating_sub(kept_bytes)
     }
@@ -254,7 +257,9 @@ impl Index {
     pub(in crate::store) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
         let node = self.linked(id).ok()?;
         let own = if self.is_pinned_for_ever(id) { node.blocks * 512 } else { 0 };
-        Some(quota_bytes.saturating_sub(Tally::from_totals(self, Limit::Quota, Some(node.tenant)).pins_and_reserves() - own))
+        Some(quota_bytes.saturating_sub(
+            Tally::from_totals(self, Limit::Quota, Some(node.tenant)).pins_and_reserves() - own,
+        ))
     }
 
     /// The most bytes that a value may allocate when it is edited in place. The result is never less than its current

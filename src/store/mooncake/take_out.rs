@@ -75,7 +75,9 @@ impl Packs {
         if kept.is_empty() {
             let finished = self.unlink_files(pack)?;
             unfreed.remove(&pack);
-            return Ok(Applied { outcome: finished.outcome.map(|()| DeletedValues { values, is_open: false }) });
+            return Ok(Applied {
+                outcome: finished.outcome.map(|()| DeletedValues { values, is_open: false }),
+            });
         }
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
             return Ok(Applied { outcome: Ok(DeletedValues::default()) });

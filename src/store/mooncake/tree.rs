@@ -476,7 +476,8 @@ impl TreeWalk<'_> {
             }
             if entry.kind == EntryType::File {
                 let path = child_path(&at, &entry.name);
-                self.visit_file(&dir, &entry.name, &path).map_err(|e| e.context(self.tree.display_path(&path)))?;
+                self.visit_file(&dir, &entry.name, &path)
+                    .map_err(|e| e.context(self.tree.display_path(&path)))?;
             } else {
                 self.reject(&dir, &at, entry)?;
             }

@@ -68,7 +68,7 @@ impl RecordMover {
     /// Does one step of the work that a mkdir or a rename needs first: lists a directory's legacy values, copies one
     /// legacy value into the store, or moves one batch of a renamed directory's records. Returns whether all the work
     /// is done.
-    pub(crate) fn work_off(&self, backlog: &mut Backlog) -> Result<bool> {
+    pub(crate) fn advance_backlog(&self, backlog: &mut Backlog) -> Result<bool> {
         if let Some(id) = backlog.attached.pop() {
             match self.records.is_directory(id) {
                 true => backlog.attached.extend(self.attached_below(id)?),

@@ -167,13 +167,13 @@ impl StagedState {
         self.marks.load(Ordering::Acquire) & FAILED != 0
     }
 
-    pub(in crate::store) fn leave_to_kernel(&self, headroom: &Headroom) {
+    pub(in crate::store) fn allow_passthrough(&self, headroom: &Headroom) {
         if let Some(now) = headroom.ample_now() {
             self.unseen_since.get_or_init(|| now);
         }
     }
 
-    pub(crate) fn is_left_to_kernel(&self) -> bool {
+    pub(crate) fn allows_passthrough(&self) -> bool {
         self.unseen_since.get().is_some()
     }
 

@@ -93,7 +93,7 @@ impl Limit {
             Limit::TenantQuota(number) | Limit::OwnerQuota(number) => {
                 index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
             }
-            _ if self.is_of_disk() && index.attached.elsewhere => {
+            _ if self.is_of_disk() && index.attached.is_on_other_filesystem => {
                 self.amount_in(index.charged()).saturating_sub(self.amount_in(index.attached.served))
             }
             _ => self.amount_in(index.charged()),

@@ -37,7 +37,7 @@ impl MountSizes {
     }
 
     /// Adds the run-time quota from `text`, a result of [`Quotas::mount_quota`], unless `kept_quota` is already set.
-    pub(crate) fn or_as_in(self, text: &str) -> MountSizes {
+    pub(crate) fn or_quota_from(self, text: &str) -> MountSizes {
         let quota = self.quota_in(text).filter(|quota| *quota != self.size);
         MountSizes { kept_quota: self.kept_quota.or(quota), ..self }
     }
@@ -135,7 +135,7 @@ impl Quotas {
     /// Sets the quota and `--min-free` in bytes. The quota is never less than the sum of the tenants' reserves.
     fn apply(&self, sizes: &Sizes) {
         let wanted = sizes.quota.bytes_of(sizes.disk_bytes);
-        let reserved = self.index.lock().reserves_but(None);
+        let reserved = self.index.lock().guaranteed_bytes_except(None);
         let quota = wanted.max(reserved);
         self.disk.set_min_free_bytes(sizes.min_free.bytes_of(sizes.disk_bytes));
         if self.quota.swap(quota, Ordering::Relaxed) == quota {

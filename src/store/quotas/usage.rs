@@ -1,7 +1,7 @@
 //! Compares the usage with the limits, without reserving or evicting anything.
 
 use super::Quotas;
-use super::limit::{RESERVED_SHARE, Limit};
+use super::limit::{Limit, RESERVED_SHARE};
 use super::reservation::SpaceRequest;
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -12,7 +12,11 @@ use crate::store::index::tenant_entry::Usage;
 
 impl Quotas {
     /// Returns whether a closed value may keep a reservation: all reservations must stay a small part of each limit.
-    pub(in crate::store) fn may_keep_reserved(&self, tenant_epoch: &TenantEpoch, needs: SpaceRequest) -> bool {
+    pub(in crate::store) fn may_keep_reserved(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        needs: SpaceRequest,
+    ) -> bool {
         let index = self.index.lock();
         let reserved = Usage { bytes: index.reserved_bytes + needs.bytes, keys: index.reserved_keys + 1 };
         let levels = self.levels(&index, tenant_epoch.number);
@@ -24,9 +28,9 @@ impl Quotas {
     pub(crate) fn must_evict_for(&self, bytes: u64) -> bool {
         let index = self.index.lock();
         let adds = Usage { bytes, keys: 1 };
-        [Limit::Quota, Limit::MaxKeys]
-            .into_iter()
-            .any(|limit| limit.used(&index).saturating_add(limit.amount_in(adds)) > self.level(&index, limit).size)
+        [Limit::Quota, Limit::MaxKeys].into_iter().any(|limit| {
+            limit.used(&index).saturating_add(limit.amount_in(adds)) > self.level(&index, limit).size
+        })
     }
 
     /// Fails if adding `more` would take the store, or the given tenant, above a high watermark. Imports use this check,
@@ -67,7 +71,7 @@ impl Quotas {
 
     /// Refuses a quota for the store that is less than the sum of its tenants' reserves.
     pub(in crate::store) fn check_reserves(&self, quota_bytes: u64) -> Result<()> {
-        fits_reserves(quota_bytes, self.index.lock().reserves_but(None))
+        fits_reserves(quota_bytes, self.index.lock().guaranteed_bytes_except(None))
     }
 
     /// The used bytes, the keys and the quota of one tenant, or of the whole store.

@@ -67,8 +67,8 @@ impl ValueReader {
 
     /// Counts a refusal to lend a descriptor, for the tenant of a value or directory.
     pub(crate) fn count_refused_loan(&self, id: NodeId, why: LoanRefusal) {
-        if let Ok(home) = self.records.tenant_epoch_of(id) {
-            self.index.lock().traffic.count_refused_loan(home.number, why);
+        if let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) {
+            self.index.lock().traffic.count_refused_loan(tenant_epoch.number, why);
         }
     }
 

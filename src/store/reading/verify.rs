@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
-use crate::store::disk::checksum::{StreamingChecksum, Summed, read_sum};
+use crate::store::disk::checksum::{StreamingChecksum, UnlockedChecksum, read_sum};
 use crate::store::index::NodeId;
 use crate::store::record_file::RecordLookup;
 
@@ -32,13 +32,13 @@ impl ValueReader {
 
     /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be
     /// read.
-    pub(in crate::store) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<Summed> {
+    pub(in crate::store) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<UnlockedChecksum> {
         if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
             return None;
         }
         let edits = self.writes.edits_of(id);
         match read_sum(file) {
-            Ok((value, size_bytes)) => Some(Summed { value, size_bytes, edits }),
+            Ok((value, size_bytes)) => Some(UnlockedChecksum { value, size_bytes, edits }),
             Err(e) => {
                 log::warn!("cannot compute a value's checksum, so it has none: {e}");
                 None
@@ -48,7 +48,12 @@ impl ValueReader {
 
     /// Returns whether a checksum that was computed without the key's lock is still current. Call it under
     /// the lock.
-    pub(in crate::store) fn is_sum_current(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
+    pub(in crate::store) fn is_sum_current(
+        &self,
+        id: NodeId,
+        sum: UnlockedChecksum,
+        size_bytes: u64,
+    ) -> bool {
         sum.edits == self.writes.edits_of(id) && sum.size_bytes == size_bytes
     }
 

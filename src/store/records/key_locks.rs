@@ -37,8 +37,12 @@ impl Lock {
     fn overlaps(&self, other: &Lock) -> bool {
         self.tenant == other.tenant
             && match (self.cover, other.cover) {
-                (LockTarget::Keys(ours), LockTarget::Keys(theirs)) => ours.iter().any(|key| theirs.contains(key)),
-                (LockTarget::Shards(ours), LockTarget::Shards(theirs)) => ours.iter().any(|it| theirs.contains(it)),
+                (LockTarget::Keys(ours), LockTarget::Keys(theirs)) => {
+                    ours.iter().any(|key| theirs.contains(key))
+                }
+                (LockTarget::Shards(ours), LockTarget::Shards(theirs)) => {
+                    ours.iter().any(|it| theirs.contains(it))
+                }
                 (LockTarget::All, _) | (_, LockTarget::All) => true,
                 (ours, theirs) => ours == theirs,
             }
@@ -113,7 +117,11 @@ impl KeyLocks {
     }
 
     /// Locks a key, or fails with `WouldWait` if it is taken and this thread may not wait.
-    pub(super) fn lock_unless_would_wait(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<KeyGuard<'_>> {
+    pub(super) fn lock_unless_would_wait(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<KeyGuard<'_>> {
         let lock = Lock::of_key(tenant_epoch, place);
         let (guard, is_granted) = self.request(lock);
         if !is_granted {

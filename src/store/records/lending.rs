@@ -3,7 +3,7 @@
 use super::Records;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
-use crate::os::lending::Users;
+use crate::os::lending::LendingNamespace;
 use crate::os::{self, Handles, XattrMode};
 
 /// The attribute of the data directory that says that a record may have been lent.
@@ -11,7 +11,7 @@ const LENT_XATTR: &str = "user.fencefs.lent";
 
 impl Records {
     /// Creates the mount through which records are lent to clients, and returns an opener for file handles on that mount.
-    pub(crate) fn lending_handles(&self, users: &Users) -> Result<Handles> {
+    pub(crate) fn lending_handles(&self, users: &LendingNamespace) -> Result<Handles> {
         let why =
             "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
         let handles = self.handles_through(users.lending_mount(self.disk.data())?);
@@ -43,7 +43,10 @@ impl Records {
 
     /// The bytes of deleted records that are open only through lent descriptors: of one tenant, or for `None` of all.
     pub(crate) fn lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
-        let kept_open = self.held_records().into_iter();
-        kept_open.filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant).map(|(.., bytes)| bytes).sum()
+        let kept_open = self.kept_open_records().into_iter();
+        kept_open
+            .filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant)
+            .map(|(.., bytes)| bytes)
+            .sum()
     }
 }

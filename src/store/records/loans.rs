@@ -39,7 +39,8 @@ impl Records {
     /// Stops counting the deleted records that the mount has closed and no client keeps open, ahead of the next poll.
     pub(in crate::store) fn release_closed_loans(&self) {
         let index = self.index.lock();
-        let closed = index.loans.closed.iter().filter_map(|id| index.loans.kept_open.get(id).copied()).collect();
+        let closed =
+            index.loans.closed.iter().filter_map(|id| index.loans.kept_open.get(id).copied()).collect();
         drop(index);
         self.release_gone(closed);
     }
@@ -90,7 +91,7 @@ impl Records {
 
     /// The deleted records that are still open, with their tenants and bytes. The bytes are 0 while the mount has the
     /// record open too, since they are counted there.
-    pub(in crate::store) fn held_records(&self) -> Vec<(Loan, Option<Tenant>, u64)> {
+    pub(in crate::store) fn kept_open_records(&self) -> Vec<(Loan, Option<Tenant>, u64)> {
         let describe = |loan: Loan| {
             let index = self.index.lock();
             let tenant = index.tenant_of(loan.node).ok().map(|entry| entry.home.tenant.clone());

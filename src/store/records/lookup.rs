@@ -161,7 +161,7 @@ impl Records {
 
     /// The tenants that exist.
     pub(crate) fn tenant_names(&self) -> std::collections::BTreeSet<Tenant> {
-        self.tenant_epochs_in(&Scope::Global).iter().map(|home| home.tenant.clone()).collect()
+        self.tenant_epochs_in(&Scope::Global).iter().map(|tenant_epoch| tenant_epoch.tenant.clone()).collect()
     }
 }
 

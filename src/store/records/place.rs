@@ -172,7 +172,7 @@ impl Records {
         let digest = place.on_disk(tenant_epoch).digest;
         let _shard = self.shards.lock(tenant_epoch, [digest; 2]);
         if let Some(shard) = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest))
-            && let Some((attr, _kept_open)) = shard.stat_and_hold(digest.to_string())?
+            && let Some((attr, _kept_open)) = shard.stat_and_keep_open(digest.to_string())?
             && self.index.lock().linked(id).is_ok_and(|node| node.stamp == Stamp::of(&attr))
         {
             return self.unlink_record(tenant_epoch, &shard, digest, &attr);

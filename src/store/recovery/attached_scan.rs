@@ -126,7 +126,7 @@ impl Recovery {
         }
         let inside = self.disk.data().attr()?.dev;
         let outside = attached.tree.fsdir().attr()?.dev;
-        self.index.lock().attached.elsewhere = inside != outside;
+        self.index.lock().attached.is_on_other_filesystem = inside != outside;
         Ok(())
     }
 

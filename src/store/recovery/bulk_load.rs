@@ -222,12 +222,12 @@ fn link_values(index: &mut Index, mut batches: Vec<Batch>) -> Result<()> {
 /// of the parent. Returns `None` if the key is not a valid path.
 fn directory_of(
     index: &mut Index,
-    home: &TenantEpoch,
+    tenant_epoch: &TenantEpoch,
     key: &Key,
     own: Option<&DirRow>,
 ) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
-    let mut at = index.tenants[home.number as usize].node;
+    let mut at = index.tenants[tenant_epoch.number as usize].node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next() {
         match (index.entry(at.slot(), part), parts.peek().is_none(), own) {

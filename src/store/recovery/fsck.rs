@@ -313,7 +313,12 @@ impl Check<'_> {
             let known = [layout::STAGING, layout::TRASH, layout::QUARANTINE, layout::TENANTS];
             if !known.iter().any(|name| name.as_bytes() == entry.name) {
                 let attr = data.stat(&entry.name)?;
-                self.report_foreign_file(display_path(&entry.name), None, attr, "it is not part of the store");
+                self.report_foreign_file(
+                    display_path(&entry.name),
+                    None,
+                    attr,
+                    "it is not part of the store",
+                );
             }
         }
         let check_area = |name: &str, check: &dyn Fn(Dir) -> Result<()>| {
@@ -377,7 +382,8 @@ impl Check<'_> {
         })?;
         for trashed in &trashed {
             let why = "a removal moved it to the trash and has not deleted it yet";
-            let finding = FsckFinding::new(FsckIssue::Trash, trashed.shown(), why).with_tenant(&trashed.tenant);
+            let finding =
+                FsckFinding::new(FsckIssue::Trash, trashed.path_in_store(), why).with_tenant(&trashed.tenant);
             self.repair_and_report(finding, || self.finish(dir, trashed));
         }
         if self.repair {
@@ -397,8 +403,13 @@ impl Check<'_> {
         let Some(above) = dir.open_dir_if_any(trashed.generation.to_string())? else { return Ok(()) };
         let Some(epoch) = above.open_dir_if_any(&trashed.name)? else { return Ok(()) };
         let finish = DeleteTrashed { check: self, tenant: &trashed.tenant };
-        let display_path = trashed.shown();
-        let walk = EpochDir { dir: &epoch, tenant: &trashed.tenant, shards: self.shards, display_path: &display_path };
+        let display_path = trashed.path_in_store();
+        let walk = EpochDir {
+            dir: &epoch,
+            tenant: &trashed.tenant,
+            shards: self.shards,
+            display_path: &display_path,
+        };
         walk.walk(&self.walkers(), &finish)?;
         above.rmdir(&trashed.name).map(drop)
     }

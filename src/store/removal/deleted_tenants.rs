@@ -58,7 +58,12 @@ impl Removing {
     /// The tenants that are in the index or on the disk, or that a removal has closed.
     fn tenants_in_use(&self) -> Result<BTreeSet<Tenant>> {
         let mut tenants = tenants_in(self.disk.tenants())?;
-        tenants.extend(self.records.tenant_epochs_in(&Scope::Global).iter().map(|home| home.tenant.clone()));
+        tenants.extend(
+            self.records
+                .tenant_epochs_in(&Scope::Global)
+                .iter()
+                .map(|tenant_epoch| tenant_epoch.tenant.clone()),
+        );
         tenants.extend(self.closed_scopes().iter().filter_map(|(scope, _)| scope.tenant().cloned()));
         Ok(tenants)
     }

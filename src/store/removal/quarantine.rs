@@ -19,7 +19,7 @@ struct Quarantined {
     /// Its path below the store.
     path: String,
     /// The tenant in whose directory it was found.
-    found_in: Tenant,
+    visible_entries: Tenant,
     /// The tenant whose record it is proven to be.
     owner: Option<Tenant>,
 }
@@ -47,7 +47,7 @@ impl Removing {
     fn quarantined(&self) -> Result<Vec<Quarantined>> {
         let mut found = Vec::new();
         for entry in self.disk.quarantine().entries()? {
-            let Some((found_in, is_stranger)) = parse_quarantined_name(&entry.name) else { continue };
+            let Some((visible_entries, is_stranger)) = parse_quarantined_name(&entry.name) else { continue };
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
             let owner = if is_stranger || entry.kind != EntryType::File {
                 None
@@ -57,7 +57,7 @@ impl Removing {
                 let Some(file) = opened else { continue };
                 owner_of_quarantined(&file)
             };
-            found.push(Quarantined { name: entry.name, path, found_in, owner });
+            found.push(Quarantined { name: entry.name, path, visible_entries, owner });
         }
         Ok(found)
     }
@@ -65,7 +65,7 @@ impl Removing {
     /// Deletes the scope's quarantined records. Foreign files, and records of unknown ownership, are kept and
     /// reported.
     pub(super) fn delete_quarantined(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
-        for Quarantined { name, path, found_in, owner } in self.quarantined()? {
+        for Quarantined { name, path, visible_entries, owner } in self.quarantined()? {
             match owner {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
@@ -74,7 +74,9 @@ impl Removing {
                         self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                None if scope.includes_tenant(&found_in) => self.report_unproven(&path, &found_in),
+                None if scope.includes_tenant(&visible_entries) => {
+                    self.report_unproven(&path, &visible_entries)
+                }
                 _ => {}
             }
         }
@@ -85,7 +87,7 @@ impl Removing {
     pub(crate) fn leftovers(&self) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for file in self.quarantined()?.into_iter().filter(|file| file.owner.is_none()) {
-            *left.quarantined.entry(file.found_in.to_string()).or_default() += 1;
+            *left.quarantined.entry(file.visible_entries.to_string()).or_default() += 1;
         }
         left.attached = self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed));
         Ok(left)

@@ -20,7 +20,8 @@ impl Removing {
     /// Updates a tenant's evidence from the shards that have changed since they were last listed.
     pub(in crate::store) fn verify_ahead(&self, tenant_epoch: &TenantEpoch) {
         let walkers = self.walkers().at_most(1);
-        let verify = |dir: &Dir| EpochDir::of(tenant_epoch, dir).walk(&walkers, &UpdateEvidence(&tenant_epoch.known));
+        let verify =
+            |dir: &Dir| EpochDir::of(tenant_epoch, dir).walk(&walkers, &UpdateEvidence(&tenant_epoch.known));
         if let Err(e) = tenant_epoch.dir.with(verify) {
             log::debug!(
                 "cannot check the records of tenant {} in advance; its next removal will: {e}",

@@ -260,7 +260,7 @@ impl Reporter {
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
         let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);
-        let on_disk = disk_bytes.saturating_add(index.charged().bytes.saturating_sub(index.held_bytes));
+        let on_disk = disk_bytes.saturating_add(index.charged().bytes.saturating_sub(index.protected_bytes));
         let Some(tenant) = tenant.filter(|tenant| tenant.never_evicts()) else {
             let available_bytes = quota_bytes.saturating_sub(bytes).min(on_disk);
             return SpaceReport { quota_bytes, used_bytes: bytes, available_bytes, keys };

@@ -222,7 +222,7 @@ fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
         for trashed in trash::list(&trash, &mut |_| {})? {
             let known = removed.epoch_of(&trashed.tenant);
             if known < trashed.generation.into() {
-                return Err(older_than_the_data(&trashed.shown(), known));
+                return Err(older_than_the_data(&trashed.path_in_store(), known));
             }
         }
     }

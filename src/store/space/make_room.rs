@@ -5,7 +5,7 @@ use super::queued::Queued;
 use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::store::eviction::admission::{
-    EvictionEnd, Remedy, Reserve, LimitState, AfterEviction, level_to_evict_for, next_step, after_eviction,
+    AfterEviction, EvictionEnd, LimitState, Remedy, Reserve, after_eviction, level_to_evict_for, next_step,
 };
 use crate::store::eviction::relief::RoomFor;
 use crate::store::eviction::victims::Evictor;
@@ -104,7 +104,13 @@ impl Capacity {
     }
 
     /// Carries out the part of a remedy that precedes an ordinary eviction. Returns `None` if that eviction should follow.
-    fn prepare_eviction(&self, room: &LimitState, remedy: Remedy, put: Put, place: Place) -> Option<EvictionEnd> {
+    fn prepare_eviction(
+        &self,
+        room: &LimitState,
+        remedy: Remedy,
+        put: Put,
+        place: Place,
+    ) -> Option<EvictionEnd> {
         let reclaim = || self.evicting.reclaim_directories_for_room(room.level.limit);
         match remedy {
             Remedy::TakeSurplus { bytes } => match self.evicting.choose_surplus(put, bytes, room.used) {

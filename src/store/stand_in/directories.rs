@@ -27,7 +27,11 @@ struct DirectoryCopier<'a> {
 }
 
 /// Gives the store the stand-in's tenants and directories, and the changes to their settings.
-pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, is_blank: bool) -> MatchingDirectories {
+pub(super) fn carry_directories(
+    stand_in: &StandInState,
+    store: &StandInState,
+    is_blank: bool,
+) -> MatchingDirectories {
     let alike = MatchingDirectories::from([(ROOT, ROOT)]);
     let mut carrier = DirectoryCopier { stand_in, store, is_blank, alike, records_left: 0 };
     if let Err(e) = carrier.carry_settings(ROOT, ROOT) {
@@ -35,8 +39,11 @@ pub(super) fn carry_directories(stand_in: &StandInState, store: &StandInState, i
     }
     for top in stand_in.index.subdirectories(ROOT) {
         if let Err(e) = carrier.carry_tenant(top) {
-            let tenant =
-                stand_in.records.tenant_epoch_of(top).map(|home| home.tenant.to_string()).unwrap_or_default();
+            let tenant = stand_in
+                .records
+                .tenant_epoch_of(top)
+                .map(|tenant_epoch| tenant_epoch.tenant.to_string())
+                .unwrap_or_default();
             log::warn!("tenant {tenant} has lost a directory or a setting of the stand-in: {e}");
         }
     }

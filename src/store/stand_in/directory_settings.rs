@@ -124,9 +124,11 @@ impl StandInState {
             return Ok(directory);
         }
         if self.records.is_tenant_dir(id) {
-            let home = self.records.tenant_epoch_of(id)?;
-            directory.tenant =
-                Some(TenantPart::new(home.epoch.to_string(), self.tree.tenant_limits(&home.tenant)?));
+            let tenant_epoch = self.records.tenant_epoch_of(id)?;
+            directory.tenant = Some(TenantPart::new(
+                tenant_epoch.epoch.to_string(),
+                self.tree.tenant_limits(&tenant_epoch.tenant)?,
+            ));
         } else if !self.disk.has_acls() {
             return Ok(directory);
         }
@@ -143,12 +145,12 @@ impl StandInState {
     }
 
     fn read_attributes(&self, id: NodeId) -> Result<Attributes> {
-        let home = self.records.tenant_epoch_of(id)?;
+        let tenant_epoch = self.records.tenant_epoch_of(id)?;
         if self.records.is_tenant_dir(id) {
-            return home.top.with(tenant_attributes);
+            return tenant_epoch.top.with(tenant_attributes);
         }
         let key = self.index.lock().key_of(id.slot())?;
-        let acls = self.removing.acls_of(&home, &key)?;
+        let acls = self.removing.acls_of(&tenant_epoch, &key)?;
         Ok(acls.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect())
     }
 

@@ -172,9 +172,10 @@ impl StandInState {
             let mut children = if room > 0 { self.index.subdirectories(id) } else { Vec::new() };
             children.retain(|child| !self.records.is_implied(*child));
             if id != ROOT
-                && let Ok(home) = self.records.tenant_epoch_of(id)
+                && let Ok(tenant_epoch) = self.records.tenant_epoch_of(id)
             {
-                let tenants_room = room_by_tenant.entry(home.number).or_insert(limits::KEPT_DIRECTORIES);
+                let tenants_room =
+                    room_by_tenant.entry(tenant_epoch.number).or_insert(limits::KEPT_DIRECTORIES);
                 children.truncate(room.min(*tenants_room));
                 *tenants_room -= children.len();
                 room -= children.len();

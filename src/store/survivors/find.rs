@@ -59,9 +59,10 @@ impl Survivors {
             .current
             .map_or(usize::MAX, |limit| limit as usize / 2);
         for (handle, name) in list.lent {
-            let home = Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
+            let tenant_epoch =
+                Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
             let handle = FileHandle::from_bytes(&handle);
-            let tenant = home.map_or(u32::MAX, |home| home.number);
+            let tenant = tenant_epoch.map_or(u32::MAX, |tenant_epoch| tenant_epoch.number);
             found.lent.push(Loan { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;
@@ -130,11 +131,11 @@ impl Survivors {
 
     fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
         if has_grown && self.settings.evicts && self.capacity.is_beyond_quota(id) {
-            let (home, place) = self.records.locate(id)?;
+            let (tenant_epoch, place) = self.records.locate(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
                 place.key,
-                home.tenant
+                tenant_epoch.tenant
             );
             self.evicting.evict(id, Reason::Overgrown)?;
         }
@@ -147,8 +148,10 @@ impl Survivors {
             return;
         }
         let live = self.records.tenant_epochs_in(&Scope::Global);
-        let tenants: HashMap<_, _> =
-            live.iter().map(|home| (Label::hash(&home.tenant), home.number)).collect();
+        let tenants: HashMap<_, _> = live
+            .iter()
+            .map(|tenant_epoch| (Label::hash(&tenant_epoch.tenant), tenant_epoch.number))
+            .collect();
         for (file, holders) in found.files.into_values() {
             if let Err(e) = self.adopt(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");

@@ -167,7 +167,8 @@ impl Survivors {
             );
             return HashSet::new();
         }
-        let is_found = |edit: &&OpenInMount| listed.contains(&edit.id) && self.node_of(&edit.file) == Some(edit.id);
+        let is_found =
+            |edit: &&OpenInMount| listed.contains(&edit.id) && self.node_of(&edit.file) == Some(edit.id);
         edits.iter().filter(is_found).map(|edit| edit.id).collect()
     }
 
@@ -199,7 +200,7 @@ impl Survivors {
             }
         }
         let data = self.records.long_handle_of(self.disk.data()).unwrap_or_default();
-        let held = self.records.held_records().into_iter();
+        let held = self.records.kept_open_records().into_iter();
         let lent = held.filter_map(|(loan, tenant, _)| Some((loan.handle.to_bytes(), tenant?.to_string())));
         (OpenList { data, stop, files: files.into_iter().collect(), lent: lent.collect() }, listed)
     }

@@ -175,7 +175,7 @@ impl Tenants {
     /// Refuses a file that would create a tenant whose reserve does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;
-        let reserved = self.index.lock().reserves_but(None);
+        let reserved = self.index.lock().guaranteed_bytes_except(None);
         check_reserves(file, &changes, reserved, self.quotas.quota_bytes())
     }
 

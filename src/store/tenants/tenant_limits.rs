@@ -62,7 +62,7 @@ impl Tenants {
         let old = TenantLimits::of(entry);
         let pinned = entry.pinned_bytes;
         let used = index.promised_under(number, limits.evict);
-        let others = index.reserves_but(Some(number));
+        let others = index.guaranteed_bytes_except(Some(number));
         drop(index);
         limits.check_change(tenant, &old, pinned, used)?;
         if limits.guaranteed_bytes() > old.guaranteed_bytes() {

@@ -101,7 +101,7 @@ impl Visitor for Looks<'_> {
     }
 }
 
-/// A proof reads none of the daemon's own records, and always finds files that other programs have added.
+/// The proof of ownership reads none of the daemon's own records, and always finds files that other programs have added.
 #[test]
 fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     let bench = Bench::new(StoreSettings::default());

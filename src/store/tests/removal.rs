@@ -738,7 +738,7 @@ fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() 
 fn a_closed_fence_cancels_the_old_epoch_and_only_delays_the_next() {
     let bench = Bench::new(StoreSettings::default());
     bench.remove(&of_tenant("default", 1)).unwrap();
-    let home = bench.home(&Tenant::default_tenant()).unwrap();
-    assert_eq!(home.fence.commit(Epoch(0)).unwrap_err().kind(), Kind::Stale);
-    assert_eq!(home.fence.commit(Epoch(1)).unwrap_err().kind(), Kind::Busy);
+    let tenant_epoch = bench.home(&Tenant::default_tenant()).unwrap();
+    assert_eq!(tenant_epoch.fence.commit(Epoch(0)).unwrap_err().kind(), Kind::Stale);
+    assert_eq!(tenant_epoch.fence.commit(Epoch(1)).unwrap_err().kind(), Kind::Busy);
 }

@@ -32,7 +32,7 @@ impl KeyTree {
         let mut listing = Listing::default();
         {
             let index = self.index.lock();
-            let found = index.found_in(dir)?;
+            let found = index.visible_entries(dir)?;
             for (cookie, slot) in found.into_iter().flat_map(|c| c.behind(cookie)).take(max) {
                 let node = index.at(slot);
                 listing.names.extend_from_slice(&node.name);

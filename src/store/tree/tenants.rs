@@ -9,13 +9,13 @@ use crate::store::records::tenant_limits::TenantLimits;
 
 impl KeyTree {
     /// The epoch number that programs see for a tenant. It includes the ledger's baseline, unlike the number on the disk.
-    pub(crate) fn shown_epoch(&self, home: &TenantEpoch) -> Epoch {
-        self.root.storage.shown_epoch(&home.tenant, home.epoch)
+    pub(crate) fn shown_epoch(&self, tenant_epoch: &TenantEpoch) -> Epoch {
+        self.root.storage.shown_epoch(&tenant_epoch.tenant, tenant_epoch.epoch)
     }
 
     /// Refuses a conditional write whose value belongs to another epoch than its writer expects.
-    pub(crate) fn require_epoch(&self, home: &TenantEpoch, expected: Epoch) -> Result<()> {
-        let epoch = self.shown_epoch(home);
+    pub(crate) fn require_epoch(&self, tenant_epoch: &TenantEpoch, expected: Epoch) -> Result<()> {
+        let epoch = self.shown_epoch(tenant_epoch);
         if epoch == expected {
             return Ok(());
         }

@@ -102,8 +102,8 @@ impl WriteWatch {
         let is_room_needed = open_bytes > quota.saturating_add(limits::STAGED_RUSH_BYTES)
             || is_disk_short && lost_bytes > limits::EDIT_ON_FULL_DISK_BYTES;
         let lost_grew = lost.iter().any(|sample| sample.state.last_growth().at == Some(now));
-        let is_disk_near =
-            self.disk.headroom().ample_now().is_none() && samples.iter().any(|l| l.state.is_left_to_kernel());
+        let is_disk_near = self.disk.headroom().ample_now().is_none()
+            && samples.iter().any(|l| l.state.allows_passthrough());
         let near = (near || is_disk_near || lost_grew) && watched <= limits::WATCHED_CLOSELY;
         self.writes.note_sample(holdings.written_bytes() + granted, near);
         drop(round);

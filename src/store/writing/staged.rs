@@ -8,7 +8,7 @@ use super::inherit::Inheritance;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::{StreamingChecksum, Summed};
+use crate::store::disk::checksum::{StreamingChecksum, UnlockedChecksum};
 use crate::store::disk::owner::Owner;
 use crate::store::disk::ready_files::ReadyFile;
 use crate::store::disk::user_attributes::copy_attributes;
@@ -64,12 +64,12 @@ pub struct Staged {
     passing: Option<Arc<StreamingChecksum>>,
     /// The node's edit count (`Writes::edits_of`) when the value was staged.
     pub(super) edits: u64,
-    /// The room that [`ValueWriter::hold_room`] has reserved for the publication.
+    /// The room that [`ValueWriter::reserve_room`] has reserved for the publication.
     pub(super) room: Option<ReservedRoom>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
     /// The publication is deferred: no call waits for it, and the create has already updated the directory's times.
-    pub(crate) is_late: bool,
+    pub(crate) is_publication_deferred: bool,
     pub(super) named_by: NamedBy,
     /// The value was published while its writer had it open, so [`ValueWriter::end_writing`] has an edit to end.
     pub(super) is_edited: bool,
@@ -97,11 +97,11 @@ impl Staged {
         self.passing.as_ref()
     }
 
-    pub(super) fn streamed_sum(&self) -> Option<Summed> {
+    pub(super) fn streamed_sum(&self) -> Option<UnlockedChecksum> {
         let passing = self.passing.as_ref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
         let value = passing.sum(size_bytes)?;
-        Some(Summed { value, size_bytes, edits: self.edits })
+        Some(UnlockedChecksum { value, size_bytes, edits: self.edits })
     }
 
     /// Returns whether the value has been published.
@@ -163,12 +163,12 @@ impl Staged {
 
     /// Allows passthrough writes to the value, if the disk has ample room (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
-        self.state.leave_to_kernel(self.writer.disk.headroom());
+        self.state.allow_passthrough(self.writer.disk.headroom());
     }
 
     /// Returns whether passthrough writes to the value are allowed.
     pub fn is_left_to_kernel(&self) -> bool {
-        self.state.is_left_to_kernel()
+        self.state.allows_passthrough()
     }
 
     /// Returns whether the value has lost data, so that it can never be published.
@@ -389,7 +389,7 @@ impl ValueWriter {
             edits: self.writes.edits_of(node),
             room: None,
             closed_bytes: None,
-            is_late: false,
+            is_publication_deferred: false,
             named_by: NamedBy::Create,
             is_edited: false,
         };

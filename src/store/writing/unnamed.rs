@@ -46,7 +46,7 @@ impl ValueWriter {
         self.records.read_target(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
         // The room is released again, since an earlier link may need it. Anyone may take it, so spare the reserve.
         if !has_reserve {
-            self.hold_room(staged, &os::stat(&*staged.file)?)?;
+            self.reserve_room(staged, &os::stat(&*staged.file)?)?;
             staged.release_room();
         }
         Ok(())

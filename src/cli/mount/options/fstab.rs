@@ -147,7 +147,8 @@ const STORE_QUOTA: &str = "use --size for the store's quota, and `fencefs quota`
 /// Replaces clap's guess at an unknown option of `mount` where the user's intent is known.
 pub(in crate::cli) fn advise(root: &mut clap::Command, error: clap::Error) -> clap::Error {
     let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
-    match COMMON_GUESSES.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name)) {
+    match COMMON_GUESSES.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name))
+    {
         Some((name, instead)) => usage(root, &format!("there is no option {name}: {instead}")),
         None => error,
     }

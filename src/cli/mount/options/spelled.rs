@@ -57,7 +57,8 @@ fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
         }
         _ => vec![long.into()],
     };
-    let prefixes: &[_] = if table::of_long_option(long).reach == Reach::Both { &["--", "--options="] } else { &["--"] };
+    let prefixes: &[_] =
+        if table::of_long_option(long).reach == Reach::Both { &["--", "--options="] } else { &["--"] };
     words.iter().flat_map(|word| prefixes.iter().map(move |prefix| joined(prefix, word))).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use self::Reach::{Both, Command, Daemon, Supervisor, CommandLineOnly};
+use self::Reach::{Both, Command, CommandLineOnly, Daemon, Supervisor};
 use self::Reload::{ByCommand, Changes, Fixed, Ignored};
 use self::Visibility::{Everybody, Host, Nobody};
 use crate::cli::mount::args::MountArgs;
@@ -71,7 +71,12 @@ const OPTIONS: &[(&str, Reach, Reload, Visibility)] = &[
     ("read-only", Daemon, KERNEL, Everybody),
     ("allow-other no-allow-other", Daemon, OTHERS, Everybody),
     ("allow-idmap", Daemon, Fixed("--allow-idmap", |old, new| old.allow_idmap != new.allow_idmap), Everybody),
-    ("passthrough", Daemon, Fixed("--passthrough off", |old, new| has_passthrough_off(old) != has_passthrough_off(new)), Everybody),
+    (
+        "passthrough",
+        Daemon,
+        Fixed("--passthrough off", |old, new| has_passthrough_off(old) != has_passthrough_off(new)),
+        Everybody,
+    ),
     ("tenant", Daemon, Fixed("--tenant", |old, new| old.tenant != new.tenant), Everybody),
     ("tenants coordinator coordinator-file log-file metrics-listen", Daemon, Changes, Host),
     ("attach-legacy legacy-fsdir map-tenant", Daemon, Changes, Host),
@@ -106,7 +111,9 @@ pub(in crate::cli::mount) fn of_word(word: impl AsRef<OsStr>) -> Row {
     let word = word.as_ref().to_string_lossy();
     let mut parts = word.trim_start_matches('-').split('=');
     match (parts.next().unwrap_or_default(), parts.next()) {
-        ("options", Some(it)) if of_long_option(it).reach == Both => Row { reach: Daemon, shown: Nobody, ..of_long_option(it) },
+        ("options", Some(it)) if of_long_option(it).reach == Both => {
+            Row { reach: Daemon, shown: Nobody, ..of_long_option(it) }
+        }
         // An empty value means that the option is not given. The unit passes `--require-drive=` for a store without a drive.
         (long, Some("")) if parts.next().is_none() => Row { reach: Supervisor, ..of_long_option(long) },
         (long, _) => of_long_option(long),

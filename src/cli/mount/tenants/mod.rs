@@ -95,8 +95,11 @@ impl PendingTenants {
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
-        let needs_file =
-            if store.disk().is_stand_in() { lacks_settings && !self.store_lacks_file } else { self.store_lacks_file };
+        let needs_file = if store.disk().is_stand_in() {
+            lacks_settings && !self.store_lacks_file
+        } else {
+            self.store_lacks_file
+        };
         if self.applies == Some(false) && !needs_file {
             file.iter().flatten().for_each(|file| store.tenants().note_declared(file));
             return Ok(());
@@ -108,7 +111,9 @@ impl PendingTenants {
             }
             match stand_in.filter(|_| !store.disk().is_stand_in()) {
                 Some(stand_in) => {
-                    store.tenants().declare_tenants(&without_stand_in_edits(&file, &stand_in)?, &|_, _| {})?;
+                    store
+                        .tenants()
+                        .declare_tenants(&without_stand_in_edits(&file, &stand_in)?, &|_, _| {})?;
                     store.tenants().note_declared(&file);
                 }
                 None => store.tenants().declare_tenants(&file, &|_, _| {})?,

@@ -56,7 +56,7 @@ impl World<'_> {
                         store.writer().prepare_to_link(&mut staged, parent(path)?, path.name())?;
                     }
                     let attr = crate::os::stat(&**staged.file())?;
-                    store.writer().hold_room(&mut staged, &attr)?;
+                    store.writer().reserve_room(&mut staged, &attr)?;
                     // A third of the values seem to have grown since their close.
                     staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 3 == 0).into()));
                     staged.note_renamed(None);

@@ -88,7 +88,7 @@ pub(super) struct Outcome<'a> {
     /// The staged values that the step's removal covers.
     pub(super) staged: Vec<NodeId>,
     /// The bytes of the keys kept open before the step. The step may evict a lent key, which frees nothing on the disk.
-    pub(super) held_bytes: u64,
+    pub(super) protected_bytes: u64,
     /// Before the step, deleted records were tracked as loans. They keep their tenant until the keeper's next round.
     pub(super) had_loans: bool,
     /// Before the step, the bytes on the disk of each tenant whose count was in doubt.
@@ -545,7 +545,9 @@ impl World<'_> {
 
     /// The retained keys of a tenant or of the store. A put may pass a limit by that much.
     pub(super) fn retained(&self, name: Option<&str>) -> Usage {
-        let number = name.map(|name| self.store().home(&tenant(name)).map_or(u32::MAX, |home| home.number));
+        let number = name.map(|name| {
+            self.store().home(&tenant(name)).map_or(u32::MAX, |tenant_epoch| tenant_epoch.number)
+        });
         self.store().index().lock().retentions.usage(number)
     }
 

@@ -175,7 +175,7 @@ impl World<'_> {
         let needs = length
             + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
             + 4 * BLOCK_BYTES
-            + outcome.held_bytes
+            + outcome.protected_bytes
             + if own.reserve_bytes > 0 || !self.is_under_pressure { directories } else { 0 };
         // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
         let own_reserve = self.accounts[path.tenant].bytes.min(own.reserve_bytes + LONGEST_VALUE);
@@ -194,7 +194,7 @@ impl World<'_> {
             others.filter_map(|(name, it)| it.bytes.checked_sub(seen.limits_of(name).reserve_bytes?));
         let remainders: u64 = surplus.map(|bytes| bytes.min(LONGEST_VALUE + 2 * BLOCK_BYTES)).sum();
         let needs = needs + index.granted().bytes;
-        let fits = needs + index.held_from(own.home.number) + remainders <= room
+        let fits = needs + index.protected_from(own.home.number) + remainders <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota + own_retained.bytes);
         let is_within_reserve = own.charged_bytes() <= own.guaranteed_bytes();
         drop(index);

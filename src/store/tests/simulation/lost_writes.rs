@@ -48,7 +48,9 @@ impl World<'_> {
     pub(super) fn has_shadow(&self, path: &Path) -> bool {
         let store = self.store();
         let place = node(store, path).and_then(|id| store.records().locate(id));
-        place.is_ok_and(|(home, place)| store.index().lock().has_shadow(home.number, &place.key))
+        place.is_ok_and(|(tenant_epoch, place)| {
+            store.index().lock().has_shadow(tenant_epoch.number, &place.key)
+        })
     }
 
     /// A start that has deleted a damaged record serves its older copy again.

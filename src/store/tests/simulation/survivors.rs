@@ -141,8 +141,9 @@ impl World<'_> {
                 (attr.ino, os::unlinked_bytes(&*it.file).min(attr.size_bytes))
             };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
-            let open =
-                store.home(&tenant(name)).map_or(0, |home| store.index().lock().open_bytes.of(home.number));
+            let open = store
+                .home(&tenant(name))
+                .map_or(0, |tenant_epoch| store.index().lock().open_bytes.of(tenant_epoch.number));
             require!(
                 open >= held,
                 "survivors escape their tenant: {name} holds {held} bytes, and {open} count"

@@ -235,7 +235,7 @@ impl<'a> World<'a> {
         }
         let next_victim = self.next_victim(op);
         let staged = self.staged_under(op);
-        let held_bytes = self.held_keys().map(|it| it.bytes).sum();
+        let protected_bytes = self.held_keys().map(|it| it.bytes).sum();
         let had_loans = self.has_loans();
         let doubted_bytes = self.doubted_bytes();
         // Without file handles no open file survives a restart. Close the files now, so that the stop's fault misses them.
@@ -302,7 +302,7 @@ impl<'a> World<'a> {
             was_moving,
             has_disk_failed,
             next_victim,
-            held_bytes,
+            protected_bytes,
             had_loans,
             doubted_bytes,
             staged,
