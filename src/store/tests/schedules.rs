@@ -34,7 +34,12 @@ fn quiet(values: u64) -> Bench {
     };
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
     bench.lifecycle().stop_keeper();
-    while Arc::weak_count(&bench) > 0 {
+    // Each background thread has a weak reference to its room until it ends.
+    while Arc::weak_count(bench.keeper())
+        + Arc::weak_count(bench.watch())
+        + Arc::weak_count(bench.disk_check())
+        > 0
+    {
         std::thread::yield_now();
     }
     bench
