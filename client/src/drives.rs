@@ -17,7 +17,7 @@ use crate::buffer::Buffer;
 use crate::drive::Drive;
 use crate::health::Condition;
 use crate::job::{Dispatch, Key};
-use crate::placement::{Hints, DriveSite, separate_copies};
+use crate::placement::{DriveSite, Hints, separate_copies};
 use crate::plan::Step;
 use crate::put::PutQueue;
 use crate::{load, lookup, touch};

@@ -32,7 +32,10 @@ pub(crate) fn cannot(action: &str, path: &Path, error: impl Into<Error>) -> Erro
         Some(Errno::MFILE) => "; raise this process's limit of open files, or lower depth",
         _ => "",
     };
-    Error::new(error.kind(), ExplainedError(format!("cannot {action} {path:?}: {error}{cause}"), errno(&error)))
+    Error::new(
+        error.kind(),
+        ExplainedError(format!("cannot {action} {path:?}: {error}{cause}"), errno(&error)),
+    )
 }
 
 pub(crate) fn copy(error: &Error) -> Error {

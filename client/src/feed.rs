@@ -67,8 +67,11 @@ impl Feed {
     /// Starts a thread that reads a drive's events. The file is opened first, so no event after the return is missed.
     pub(crate) fn follow(&self, directory: &Arc<Directory>, warnings: &Arc<Warnings>) -> Result<()> {
         self.0.state.lock().readers += 1;
-        let reader =
-            EventReader { directory: Arc::clone(directory), warnings: Arc::clone(warnings), feed: self.clone() };
+        let reader = EventReader {
+            directory: Arc::clone(directory),
+            warnings: Arc::clone(warnings),
+            feed: self.clone(),
+        };
         let file = reader.open();
         spawn("fencefs-events", move || reader.run(file))
     }

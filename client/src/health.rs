@@ -127,8 +127,9 @@ impl Health {
     pub(crate) fn condition(&self) -> Condition {
         let state = self.0.lock();
         let is_old = |tick: u64| state.now - tick > u64::from(TICKS_PER_TIMEOUT);
-        let is_stuck =
-            |calls: &RunningCalls| calls.begun.keys().next().is_some_and(|&tick| is_old(tick.max(calls.progress)));
+        let is_stuck = |calls: &RunningCalls| {
+            calls.begun.keys().next().is_some_and(|&tick| is_old(tick.max(calls.progress)))
+        };
         if state.running.iter().any(is_stuck) {
             Condition::Stalled
         } else if state.is_unreachable {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::buffer::BufferShape;
 use crate::error::copy;
-use crate::placement::{Hints, DriveSite, choose};
+use crate::placement::{DriveSite, Hints, choose};
 use crate::plan::{Answer, JobKind, Step};
 use crate::status::Submission;
 
@@ -93,8 +93,12 @@ impl<B> Job<B> {
         let mut buffers = buffers.into_iter();
         let key =
             |_| KeyState { answers: answers.clone(), buffer: buffers.next(), is_lent: false, error: None };
-        let state =
-            JobState { keys: entries.iter().map(key).collect(), rounds: 0, pending: 0, deliver: Some(deliver) };
+        let state = JobState {
+            keys: entries.iter().map(key).collect(),
+            rounds: 0,
+            pending: 0,
+            deliver: Some(deliver),
+        };
         Arc::new(Job { id, kind, submission: Submission::now(), entries, drives, state: Mutex::new(state) })
     }
 

@@ -87,7 +87,9 @@ impl Opener<'_> {
         let mut opened = Vec::new();
         for (key, file) in keys.iter().zip(files) {
             match file {
-                Some(file) => opened.push(OpenedKey { key: key.clone(), source: ValueSource::Borrowed(file) }),
+                Some(file) => {
+                    opened.push(OpenedKey { key: key.clone(), source: ValueSource::Borrowed(file) })
+                }
                 None => self.skip(key, Ok(Answer::Absent)),
             }
         }

@@ -335,7 +335,9 @@ impl<B: Buffer> PutWriter<B> {
         match &result {
             Ok(_) => self.drive.damage.remove(put.key.name()),
             Err(_) if put.key.is_answered() => {}
-            Err(e) if may_be_removal(e) && self.was_cleared(&put) => return self.fail_after_removal(&put.key),
+            Err(e) if may_be_removal(e) && self.was_cleared(&put) => {
+                return self.fail_after_removal(&put.key);
+            }
             Err(e) => {
                 if let Some(attempt) = self.next_attempt(&put, was_direct, e) {
                     return self.retries.push(Put { attempt, ..put });
@@ -347,8 +349,9 @@ impl<B: Buffer> PutWriter<B> {
 
     fn next_attempt(&self, put: &Put<B>, was_direct: bool, error: &Error) -> Option<Attempt> {
         match put.attempt {
-            Attempt::First => (was_direct && self.drive.gives_up_direct(error) || may_succeed_on_retry(error))
-                .then_some(Attempt::Second),
+            Attempt::First => (was_direct && self.drive.gives_up_direct(error)
+                || may_succeed_on_retry(error))
+            .then_some(Attempt::Second),
             Attempt::Second if error.kind() == ErrorKind::QuotaExceeded => {
                 let target = self.drive.directory.file(put.key.name());
                 let has_pin = self.drive.health.watch(CallKind::Metadata, || Ok(is_pinned(&target)));

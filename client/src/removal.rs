@@ -56,7 +56,10 @@ fn timed_out(request: &Value) -> Error {
     let cause = if request.is_null() {
         "the daemon has not accepted the removal yet".to_owned()
     } else {
-        format!("the removal is not complete yet, and waits for {}; see `fencefs requests`", awaited_stores(request))
+        format!(
+            "the removal is not complete yet, and waits for {}; see `fencefs requests`",
+            awaited_stores(request)
+        )
     };
     Error::new(ErrorKind::TimedOut, cause)
 }

@@ -51,10 +51,13 @@ fn send_all<B>(drive: &Drive, mut keys: &[Key<B>], seconds: u32, action: &str) -
         Ok((File::open(tenant.virtual_file("by-key"))?, &tenant.prefix))
     })?;
     while keys.first().is_some_and(|key| !key.is_answered()) {
-        let errors = drive.health.watch(CallKind::Metadata, || match send(&by_key, prefix, keys, seconds) {
-            Err(Errno::NOTTY) => Err(unsupported("the mount's daemon is too old for retentions; upgrade it")),
-            sent => Ok(sent?),
-        })?;
+        let errors =
+            drive.health.watch(CallKind::Metadata, || match send(&by_key, prefix, keys, seconds) {
+                Err(Errno::NOTTY) => {
+                    Err(unsupported("the mount's daemon is too old for retentions; upgrade it"))
+                }
+                sent => Ok(sent?),
+            })?;
         for (key, &error) in keys.iter().zip(&errors) {
             match (error != 0).then(|| Errno::from_raw_os_error(error)) {
                 None => key.answer(Ok(Answer::Done)),

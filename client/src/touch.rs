@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 
 use crate::drive::Drive;
-use crate::find::{Finder, FindResult};
+use crate::find::{FindResult, Finder};
 use crate::health::CallKind;
 use crate::job::Key;
 use crate::lookup::{examine, on_file};

@@ -33,21 +33,30 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
+use crate::store::records::Records;
+use crate::store::removal::Removing;
 use crate::store::removal::deleted_tenants::BaselineOwner;
 use crate::store::removal::remove::ScopeState;
-use crate::store::{FeedEvent, Store};
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::stand_in::StandInState;
+use crate::store::{FeedEvent, Store, StoreRoot};
 use crate::sync::spawn;
 
 /// The text of the status's `last_error` while the ledger cannot be read.
 const LEDGER_READ_FAILURE: &str = "cannot check the ledger for pending removals";
 
-#[derive(Debug)]
 pub(super) struct Agent {
     /// Dropped before `store`, whose lock keeps other processes out of the ledger's file. Keep this order.
     ledger: Arc<dyn Ledger>,
     /// `None` outside a fleet.
     membership: Option<Membership>,
-    store: Arc<Store>,
+    stand_in_state: Arc<StandInState>,
+    removing: Arc<Removing>,
+    records: Arc<Records>,
+    events: Arc<Events>,
+    errors: Arc<Errors>,
+    root: Arc<StoreRoot>,
     work: Mutex<AgentState>,
     changed: Condvar,
     /// The error of the last read of the ledger, if it failed, and since when such reads fail.
@@ -56,6 +65,15 @@ pub(super) struct Agent {
     /// overlapping scope may begin, and no other caller who asks for such a scope may be answered.
     accepting: Mutex<BTreeSet<Scope>>,
     accepted: Condvar,
+}
+
+impl std::fmt::Debug for Agent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Agent")
+            .field("ledger", &self.ledger)
+            .field("work", &self.work)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -189,7 +207,7 @@ impl AgentState {
 impl Agent {
     /// Starts the agent's threads. `acked` is what the store had acknowledged when it was opened, so those scopes are open.
     pub(super) fn start(
-        store: Arc<Store>,
+        store: &Store,
         ledger: Arc<dyn Ledger>,
         membership: Option<Membership>,
         acked: Applied,
@@ -215,7 +233,12 @@ impl Agent {
         };
         work.forget_opened(store.storage().baseline().generation);
         let agent = Arc::new(Agent {
-            store,
+            stand_in_state: Arc::clone(store.stand_in_state()),
+            removing: Arc::clone(store.removing()),
+            records: Arc::clone(store.records()),
+            events: Arc::clone(store.events()),
+            errors: Arc::clone(store.errors()),
+            root: Arc::clone(store.root()),
             ledger,
             membership,
             work: Mutex::new(work),
@@ -236,7 +259,7 @@ impl Agent {
 
     /// Interrupts the running attempts, and waits until they and the agent's main thread have ended.
     pub(super) fn stop(&self) {
-        self.store.removing().stop_removals();
+        self.removing.stop_removals();
         let mut work = self.work.lock();
         work.stop = true;
         self.changed.notify_all();
@@ -326,7 +349,7 @@ impl Agent {
     pub(super) fn covering_scope(&self, scope: &Scope, generation: Generation) -> Option<ScopeState> {
         [&Scope::Global, scope]
             .into_iter()
-            .filter_map(|s| self.store.removing().scope_state(s))
+            .filter_map(|s| self.removing.scope_state(s))
             .find(|s| s.generation >= generation)
     }
 
@@ -337,7 +360,7 @@ impl Agent {
     }
 
     fn is_kept_closed(&self, work: &AgentState, scope: &Scope, generation: Generation) -> bool {
-        let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.store.removing().scope_state(s));
+        let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.removing.scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
         let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
@@ -347,7 +370,7 @@ impl Agent {
 
     /// Opens the fences of a scope whose removal is acknowledged (step 6).
     fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
-        self.store.removing().open_scope(scope, generation)?;
+        self.removing.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
     }
@@ -384,7 +407,7 @@ impl Agent {
             looked = Instant::now();
             let seen = self.poll_ledger(looked).inspect(|()| self.record_tenants(false));
             self.ledger_trouble.note(LEDGER_READ_FAILURE, &seen);
-            self.store.errors().note_work(LEDGER_READ_FAILURE, &seen);
+            self.errors.note_work(LEDGER_READ_FAILURE, &seen);
             if seen.is_err() {
                 self.work.lock().reported_highest = None;
                 let mut work = self.work.lock();
@@ -399,15 +422,15 @@ impl Agent {
     fn ledger_progress(&self) -> Result<StorageProgress> {
         let mut standing = match &self.membership {
             Some(membership) => membership.standing()?,
-            None => self.ledger.standing(self.store.storage().identity())?,
+            None => self.ledger.standing(self.root.storage().identity())?,
         };
-        self.store.storage().add_missed_removals(&mut standing);
+        self.root.storage().add_missed_removals(&mut standing);
         Ok(standing)
     }
 
     /// Returns this store's progress in the ledger. Fails if the ledger has lost a request that this store has seen.
     pub(super) fn require_no_loss(&self) -> Result<StorageProgress> {
-        let storage = self.store.storage();
+        let storage = self.root.storage();
         let standing = self.ledger_progress()?;
         storage.require_no_loss(&*self.ledger, &standing)?;
         Ok(standing)
@@ -450,13 +473,13 @@ impl Agent {
         if accepting.iter().any(|other| other.includes(scope) || scope.includes(other)) {
             return false;
         }
-        if !self.store.removing().has_accepted(removal) {
+        if !self.removing.has_accepted(removal) {
             accepting.insert(scope.clone());
             MutexGuard::unlocked(accepting, || {
-                self.store.removing().accept_removal(removal);
+                self.removing.accept_removal(removal);
                 // A removal that was already applied is not accepted again, and gets no event.
-                if self.store.removing().has_accepted(removal) {
-                    self.store.events().publish_event(FeedEvent::Removed(scope.clone(), *generation));
+                if self.removing.has_accepted(removal) {
+                    self.events.publish_event(FeedEvent::Removed(scope.clone(), *generation));
                 }
             });
             accepting.remove(scope);
@@ -468,11 +491,7 @@ impl Agent {
     /// Reads the ledger and accepts the pending removals. Then starts the attempts and the clean-up work that are due.
     fn poll_ledger(self: &Arc<Self>, now: Instant) -> Result<()> {
         let mut standing = self.require_no_loss()?;
-        if self
-            .store
-            .storage()
-            .follow(&*self.ledger, &mut standing, || Ok(self.store.records().tenant_names()))?
-        {
+        if self.root.storage().follow(&*self.ledger, &mut standing, || Ok(self.records.tenant_names()))? {
             self.work.lock().to_drop.get_or_insert(RowsToDrop::OfThisStore);
         }
         let pending = standing.pending;
@@ -494,7 +513,7 @@ impl Agent {
             if let Err(e) = spawn("fencefs-removal", move || agent.attempt(&removal)) {
                 work.running.remove(&scope);
                 drop(work);
-                self.store.removing().note_removal_failed(&scope, generation, &e);
+                self.removing.note_removal_failed(&scope, generation, &e);
                 return Err(e);
             }
         }
@@ -521,7 +540,7 @@ impl Agent {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
         }
         let mut work = self.work.lock();
-        work.forget_opened(self.store.storage().baseline().generation);
+        work.forget_opened(self.root.storage().baseline().generation);
         work.is_dropping = false;
         work.woken = true;
         self.changed.notify_all();
@@ -529,19 +548,19 @@ impl Agent {
 
     fn drop_rows(&self, dropping: RowsToDrop) -> Result<()> {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
-            return self.store.removing().drop_deleted_tenants(BaselineOwner::ThisStore);
+            return self.removing.drop_deleted_tenants(BaselineOwner::ThisStore);
         };
-        let goes_on = || !self.store.removing().is_stopping();
+        let goes_on = || !self.removing.is_stopping();
         if dropping == RowsToDrop::OfAll {
             self.record_tenants(false);
             fleet.drop_deleted_tenants(&goes_on)?;
         }
-        if self.store.storage().baseline().generation == Generation(0) {
+        if self.root.storage().baseline().generation == Generation(0) {
             return Ok(());
         }
         // Acknowledgements go first. A start that found one without its marker would take the store for an old snapshot.
-        fleet.drop_acknowledgements(self.store.storage().identity(), &goes_on)?;
-        self.store.removing().drop_deleted_tenants(BaselineOwner::Another)
+        fleet.drop_acknowledgements(self.root.storage().identity(), &goes_on)?;
+        self.removing.drop_deleted_tenants(BaselineOwner::Another)
     }
 
     /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
@@ -565,10 +584,10 @@ impl Agent {
 
     /// Opens the scopes that are acknowledged but still closed, because the ledger's answer was lost or opening failed.
     fn open_acknowledged(&self, pending: &[Pending]) {
-        for (scope, state) in self.store.removing().closed_scopes() {
+        for (scope, state) in self.removing.closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
-            if !is_pending && !is_running && self.store.storage().applied().covers(&scope, state.generation) {
+            if !is_pending && !is_running && self.root.storage().applied().covers(&scope, state.generation) {
                 let done = self.open_scope(&scope, state.generation);
                 self.settle(&scope, state.generation, done);
             }
@@ -585,16 +604,16 @@ impl Agent {
     /// Does steps 3 to 6 of a removal. If its marker exists, as after a crash, only steps 5 and 6 are left.
     fn apply(&self, removal: &Pending) -> Result<()> {
         let Pending { scope, generation, .. } = removal;
-        let storage = self.store.storage();
+        let storage = self.root.storage();
         if !storage.applied().covers(scope, *generation) {
             self.prove_in_fleet(removal)?;
-            self.store.removing().remove(removal)?;
+            self.removing.remove(removal)?;
             // The ledger may have been restored meanwhile, and may have given this generation to another request.
             self.require_no_loss()?;
         }
-        self.store.stand_in_state().clear_saved_outline()?;
+        self.stand_in_state.clear_saved_outline()?;
         if let Some(membership) = &self.membership {
-            membership.ledger().record_leftovers(storage.identity(), self.store.removing().leftovers()?)?;
+            membership.ledger().record_leftovers(storage.identity(), self.removing.leftovers()?)?;
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost. If the removal is no longer pending, the ledger has recorded or dropped it.
@@ -613,7 +632,7 @@ impl Agent {
         }
         let then =
             "the scope stays closed on that host, which retries by itself, or at once after fencefs retry";
-        self.store.removing().prove_scope(&removal.scope).map_err(|e| match e.kind() {
+        self.removing.prove_scope(&removal.scope).map_err(|e| match e.kind() {
             Kind::UnprovenOwnership | Kind::UnsupportedCleanup => {
                 Error::new(e.kind(), format!("{}: {e} ({then})", e.code()))
             }
@@ -624,8 +643,8 @@ impl Agent {
     /// Tells the fleet this store's tenants, so that any host takes a request for them. `is_final`: the daemon is stopping.
     pub(super) fn record_tenants(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
-        let tenants = self.store.records().tenant_names();
-        if let Err(e) = membership.ledger().record_tenants(self.store.storage().identity(), tenants, is_final)
+        let tenants = self.records.tenant_names();
+        if let Err(e) = membership.ledger().record_tenants(self.root.storage().identity(), tenants, is_final)
         {
             log::debug!("cannot tell the fleet of this store's tenants yet: {e}");
         }
@@ -636,13 +655,13 @@ impl Agent {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
             // The stop has interrupted the attempt. The next start repeats it.
-            Err(_) if self.store.removing().is_stopping() => {
+            Err(_) if self.removing.is_stopping() => {
                 self.work.lock().running.remove(scope);
                 return;
             }
             Err(e) => {
                 log::error!("removal {generation} of {scope} failed and will be tried again: {e}");
-                self.store.removing().note_removal_failed(scope, generation, e);
+                self.removing.note_removal_failed(scope, generation, e);
                 if let Err(e) = self.ledger.note_failure(generation, &e.to_string()) {
                     log::warn!("cannot record the failure of removal {generation}: {e}");
                 }
@@ -671,15 +690,15 @@ impl Agent {
     }
 
     fn empty_trash(&self) {
-        let collected = self.store.removing().collect_trash();
+        let collected = self.removing.collect_trash();
         let mut work = self.work.lock();
         work.is_emptying_trash = false;
-        if !self.store.removing().is_stopping() {
-            self.store.errors().note_work("cannot empty the trash", &collected);
+        if !self.removing.is_stopping() {
+            self.errors.note_work("cannot empty the trash", &collected);
         }
         match collected {
             Ok(_) => work.trash_retry = None,
-            Err(_) if self.store.removing().is_stopping() => {}
+            Err(_) if self.removing.is_stopping() => {}
             Err(e) => {
                 log::warn!("cannot yet delete the files of a logical removal: {e}");
                 work.trash_retry = Some(Pause::after(work.trash_retry));

@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
+use crate::store::reading::ValueReader;
 use crate::store::{NodeId, ROOT, Store};
 use crate::sync::Mutex;
 
@@ -85,7 +86,7 @@ impl Prefetcher {
         let (stop, stopped) = channel();
         let now = Instant::now();
         let mut reader = PacedReader {
-            store: Arc::clone(store),
+            reader: Arc::clone(store.reader()),
             progress: Arc::clone(&self.progress),
             bounds,
             stopped,
@@ -130,7 +131,7 @@ impl Prefetcher {
 }
 
 struct PacedReader {
-    store: Arc<Store>,
+    reader: Arc<ValueReader>,
     progress: Arc<Mutex<PrefetchProgress>>,
     bounds: PrefetchBounds,
     stopped: Receiver<()>,
@@ -141,13 +142,13 @@ struct PacedReader {
 
 impl PacedReader {
     fn run(&mut self, at: NodeId) {
-        let ended = self.store.reader().hottest(at).into_iter().try_for_each(|id| self.read_value(id));
+        let ended = self.reader.hottest(at).into_iter().try_for_each(|id| self.read_value(id));
         self.progress.lock().state = ended.break_value().unwrap_or(PrefetchState::Complete);
     }
 
     fn read_value(&mut self, id: NodeId) -> ControlFlow<PrefetchState> {
         self.next_read_bytes()?;
-        let value = match self.store.reader().open_uncounted(id) {
+        let value = match self.reader.open_uncounted(id) {
             Ok(Some(value)) => value,
             Ok(None) => return ControlFlow::Continue(()),
             Err(e) => return self.skip(&e),

@@ -141,7 +141,7 @@ impl Removals {
             ledger.leave(store.storage().identity());
             return store.lifecycle().close().and(Err(e));
         }
-        let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), membership, standing.acked)?;
+        let agent = Agent::start(&store, Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
             store,
             ledger,

@@ -3,7 +3,7 @@
 //! `mount/dispatch.rs` hands each request to a *room*: a folder with one type, whose fields list all that it can reach.
 //! A room calls only the shared tables and lower rooms. `mount/fs.rs` builds them in that order.
 
-#![cfg_attr(not(test), deny(clippy::disallowed_types))]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod access;
 #[cfg(feature = "failpoints")]
@@ -23,7 +23,11 @@ mod kernel_cache;
 mod loads;
 mod locked_dirs;
 mod lookup_counts;
-#[allow(clippy::disallowed_types, reason = "the mount hands the store's parts to the rooms")]
+#[allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the mount hands the store's parts to the rooms"
+)]
 mod mount;
 mod namespace;
 mod node_view;

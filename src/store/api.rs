@@ -64,7 +64,7 @@ use crate::store::writing::ValueWriter;
 use crate::store::writing::staged::Staged;
 use crate::store::{Event, Outline};
 
-/// An open store.
+/// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
 pub struct Store {
     lifecycle: Arc<Lifecycle>,
     keeper: Arc<Keeper>,

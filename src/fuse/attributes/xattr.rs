@@ -323,7 +323,7 @@ impl AttributeEditor {
                 return self.write_stored_xattr(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set);
             }
             _ if acl.is_trivial() && !self.is_root_or_tenant_dir(id) => {
-                drop(self.remove_stored_xattr(id, subject, KEPT_ACCESS)?)
+                self.remove_stored_xattr(id, subject, KEPT_ACCESS)?;
             }
             _ => self.write_stored_xattr(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
         }

@@ -1,5 +1,5 @@
 //! What the rooms report to the layers above the store: errors, events, and the estimates of hit ratios.
 
-pub(super) mod errors;
+pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod sizing;
